@@ -39,7 +39,7 @@ def test_simulate_prints_totals_and_adds_them_to_a_ledger(two_seeds, tmp_path, c
     assert "3 seeds" in output
     assert "per core-second" in output
     lines = [json.loads(line) for line in ledger.read_text().splitlines()]
-    assert [line["seeds"] for line in lines] == [2, 1]
+    assert [(line["first_seed"], line["seeds"]) for line in lines] == [(0, 2), (2, 1)]
     totals = ledger_totals(ledger)
     assert (totals.seeds, totals.violations) == (3, 0)
     assert totals.events == sum(line["events"] for line in lines) > 3000
@@ -47,6 +47,13 @@ def test_simulate_prints_totals_and_adds_them_to_a_ledger(two_seeds, tmp_path, c
     names = missing(totals.reached)
     assert 0 < len(names) < len(EVERYTHING)
     assert totals.reached.total() == sum(sum(line["reached"].values()) for line in lines)
+
+
+def test_the_ledger_names_the_seeds_that_failed(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "examples" / "lottery")
+    ledger = tmp_path / "ledger.jsonl"
+    assert main(["simulate", "--machine", "lottery:plugin", "--seed", "0", "--jobs", "1", "--ledger", str(ledger)]) == 1
+    assert json.loads(ledger.read_text())["failed_seeds"] == {"0": "StateDiverged: two replicas differ in a result"}
 
 
 def test_simulate_names_what_was_never_reached(two_seeds):

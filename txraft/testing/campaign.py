@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 import attrs
 from twisted.logger import globalLogBeginner
 
-from txraft.testing.shrinking import commit
+from txraft.testing.shrinking import commit, kind_of
 from txraft.testing.simulation import Options, Report, run_options
 
 
@@ -120,9 +120,12 @@ def _outcomes(runs: Iterable[Options], jobs: int) -> Iterator[_Outcome]:
         yield from pool.imap_unordered(_run, runs)
 
 
-def add_to_ledger(path: pathlib.Path, totals: Totals, profile: str) -> None:
-    """Append these totals to a file, as one line of JSON. `ledger_totals` adds up the lines."""
-    record = attrs.asdict(totals) | {"profile": profile}
+def add_to_ledger(
+    path: pathlib.Path, totals: Totals, failures: Iterable[Failure], profile: str, first_seed: int
+) -> None:
+    """Append the totals and the failed seeds to a file, as one line of JSON. `ledger_totals` adds up the lines."""
+    failed = {failure.options.seed: kind_of(failure.why) for failure in failures}
+    record = attrs.asdict(totals) | {"profile": profile, "first_seed": first_seed, "failed_seeds": failed}
     with path.open("a") as file:
         file.write(json.dumps(record, sort_keys=True) + "\n")
 

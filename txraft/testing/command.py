@@ -8,7 +8,7 @@ import os
 import pathlib
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from txraft.errors import ConfigError
 from txraft.testing.campaign import Failure, Totals, add_to_ledger, ledger_totals, run_seeds
@@ -84,7 +84,8 @@ def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) 
         except ConfigError as error:
             print(f"raftctl: {error}", file=sys.stderr)
             return 1
-    seeds, limit = _seeds(options)
+    first_seed, limit = _seeds(options)
+    seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None
     progress = _Progress(limit, sys.stderr.isatty())
     totals, failures = run_seeds(
@@ -98,7 +99,7 @@ def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) 
         print_line(line)
     _tell_failures(failures, options.scripts, print_line)
     if options.ledger is not None:
-        add_to_ledger(options.ledger, totals, options.profile)
+        add_to_ledger(options.ledger, totals, failures, options.profile, first_seed)
         sum_ = ledger_totals(options.ledger)
         print_line(f"ledger {options.ledger}: {sum_.seeds} seeds, {sum_.events} events, {sum_.violations} violations")
     return 1 if failures else 0
@@ -124,12 +125,11 @@ def _tell_failures(
             print_line(f"  test: pytest {test}")
 
 
-def _seeds(options: argparse.Namespace) -> tuple[Iterable[int], int | None]:
+def _seeds(options: argparse.Namespace) -> tuple[int, int | None]:
+    """Return the first seed and the number of seeds. The number is None if `--minutes` ends the run."""
     if options.seed is not None:
-        return [options.seed], 1
-    if options.minutes:
-        return itertools.count(options.first_seed), None
-    return range(options.first_seed, options.first_seed + options.seeds), options.seeds
+        return options.seed, 1
+    return options.first_seed, None if options.minutes else options.seeds
 
 
 def _key_and_value(text: str) -> tuple[str, str]:
