@@ -12,7 +12,7 @@ from twisted.logger import capturedLogs, formatEvent
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
 from txraft.core.log import RUN_OVERHEAD_BYTES
-from txraft.core.messages import HardState, RefusalReason
+from txraft.core.messages import HardState
 from txraft.errors import OutdatedData
 from txraft.interfaces import CONNECTING, Identity, Recovered
 from txraft.node.node import MEET_FOUNDERS_S, raft_from_disk
@@ -156,57 +156,6 @@ def test_a_wiped_server_says_why_it_is_refused_until_it_is_added_again():
     decided(cluster, leader, Change(voters=("s4",)))
     cluster.run(1)
     assert cluster.node("s4").status().waiting_for == ()
-
-
-def test_a_removed_founder_is_not_elected_with_the_vote_of_a_wiped_server():
-    """
-    M21: s1 and s2 elect a leader while s3 is down. One of them is left as the only voter; the other one gets an empty
-    disk, to be added again. Then s3 starts: by its log, s3 and the wiped server are a majority of the cluster.
-    """
-    cluster = Cluster(seed=3, size=3)
-    cluster.start("s1", "s2")
-    leader = cluster.elect()
-    cluster.run(1)
-    left = leader.settings.server_id
-    [wiped] = {"s1", "s2"} - {left}
-    decided(cluster, leader, Change(removed=(wiped, "s3")))
-    cluster.crash(wiped)
-    cluster.servers[wiped].is_renewed = True
-    cluster.wipe(wiped)
-    cluster.network.partition([left], [wiped, "s3"])
-    cluster.start(wiped, "s3")
-    cluster.run(10)
-    assert [node.settings.server_id for node in cluster.running() if node.status().role == "leader"] == [left]
-    assert cluster.node("s3").raft.role.refusals[wiped].reason is RefusalReason.NO_VOTE
-    cluster.network.heal()
-    assert decided(cluster, leader, Change(voters=(wiped,))).voters == ("s1", "s2")
-
-
-def test_an_old_log_wins_no_election_with_the_vote_of_a_wiped_server():
-    """
-    M21: s2 is a learner, and hears nothing since s1 was the only voter. Meanwhile s3 has taken the place of s1, which
-    comes back with an empty disk. The log of s2 is up to date for s1, and s1 is a majority by the log of s2.
-    """
-    cluster = Cluster(seed=6, size=1, passive=2)
-    cluster.start()
-    leader = cluster.elect()
-    decided(cluster, leader, Change(learners=("s2",)))
-    cluster.run(1)
-    cluster.network.partition(["s2"], ["s1", "s3"])
-    decided(cluster, leader, Change(voters=("s3",)))
-    decided(cluster, leader, Change(removed=("s1",)))
-    leader = cluster.elect()
-    assert leader.settings.server_id == "s3"
-    cluster.crash("s1")
-    cluster.servers["s1"].is_renewed = True
-    cluster.wipe("s1")
-    cluster.start("s1")
-    cluster.network.heal()
-    cluster.network.partition(["s2", "s1"], ["s3"])
-    written = outcome(leader.propose(b"x"))
-    cluster.run(5)
-    assert written == [1]
-    assert cluster.leader() is leader
 
 
 @pytest.mark.parametrize("waits_s", [0.0, 20.0])

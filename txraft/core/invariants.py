@@ -666,15 +666,12 @@ def _has_vote(voter: Raft, candidate: Raft) -> bool:
     Return whether `voter` takes part in elections, and `candidate` would count its vote.
 
     A server that was wiped and added again has another data directory id than old logs say. A candidate with such a log
-    refuses its connection: see `txraft.net.handshake`.
-
-    Entries that aren't on the voter's disk yet don't count. With them, it refuses a shorter log. After a crash, it no
-    longer knows them.
+    ignores its answers: see `txraft.net.handshake`.
     """
-    has_members = bool(voter.memberships.at(voter.log.durable_index).members)
-    return (
-        has_members and voter.has_vote and candidate.membership.incarnation(voter.server_id) in (0, voter.incarnation)
-    )
+    if voter.membership.members and not voter.memberships.at(voter.log.durable_index).members:
+        # Its first membership isn't on disk yet. Now it refuses a shorter log, and after a crash it has no vote.
+        return False
+    return voter.has_vote and candidate.membership.incarnation(voter.server_id) in (0, voter.incarnation)
 
 
 def _durable_end(raft: Raft) -> tuple[int, int]:

@@ -1,0 +1,110 @@
+"""
+Removals that once broke a safety check, as scripts. docs/removals.md explains each of them.
+
+The cluster checks all invariants after each event, so a script can also fail between its assertions.
+"""
+
+from __future__ import annotations
+
+import pytest
+from test_reconfiguration import decided, outcome
+
+from txraft.core.change import Change
+from txraft.core.errors import InvariantBroken
+from txraft.core.messages import RefusalReason
+from txraft.core.raft import Raft
+from txraft.errors import NotLeader
+from txraft.node import RaftNode
+from txraft.testing.cluster import Cluster
+
+
+def restart_with_an_empty_disk(cluster: Cluster, server_id: str) -> None:
+    cluster.crash(server_id)
+    cluster.servers[server_id].is_renewed = True
+    cluster.wipe(server_id)
+    cluster.start(server_id)
+
+
+def test_an_old_log_wins_no_election_with_the_vote_of_a_wiped_server():
+    """M21, seed 455: in the old log of the learner s2, s1 is the only voter. Since then, s1 was removed and wiped."""
+    cluster = Cluster(seed=6, size=1, passive=2)
+    cluster.start()
+    leader = cluster.elect()
+    decided(cluster, leader, Change(learners=("s2",)))
+    cluster.run(1)
+    cluster.network.partition(["s2"], ["s1", "s3"])
+    decided(cluster, leader, Change(voters=("s3",)))
+    decided(cluster, leader, Change(removed=("s1",)))
+    leader = cluster.elect()
+    assert leader.settings.server_id == "s3"
+    restart_with_an_empty_disk(cluster, "s1")
+    cluster.network.heal()
+    cluster.network.partition(["s2", "s1"], ["s3"])
+    written = outcome(leader.propose(b"x"))
+    cluster.run(5)
+    assert written == [1]
+    assert cluster.leader() is leader
+
+
+@pytest.mark.parametrize(
+    ("others", "comeback"),
+    [
+        pytest.param(("s2",), Change(voters=("s1",), learners=("s2",)), id="255"),
+        pytest.param(("s2", "s3"), Change(voters=("s1",)), id="396"),
+        pytest.param(("s2",), Change(voters=("s1",)), id="726"),
+    ],
+)
+def test_a_removed_leader_whose_disk_hangs_does_not_add_itself_again(others, comeback):
+    """M07: s2 remains as the only voter. The request to add s1 waits at s1 until its removal is committed."""
+    cluster = Cluster(seed=1, size=1, passive=len(others))
+    cluster.start()
+    leader = cluster.elect()
+    decided(cluster, leader, Change(voters=others))
+    outcome(leader.change_membership(Change(removed=("s1", *others[1:]))))
+    assert cluster.run_until(lambda: leader.raft.membership.members == ("s2",))
+    cluster.servers["s1"].disk_seconds = lambda: 60.0
+
+    assert isinstance(decided(cluster, leader, comeback), NotLeader)
+
+    successor = cluster.elect()
+    assert successor.raft.membership.members == ("s2",)
+    written = outcome(successor.propose(b"x"))
+    assert cluster.run_until(lambda: written == [1])
+
+
+def removed_founder_meets_wiped_server() -> tuple[Cluster, RaftNode, str]:
+    """
+    Return a cluster, its leader, and the id of a wiped server. The wiped server and s3 can't reach the leader.
+
+    Both were removed before s3 first started. So by the log of s3, these two are a majority.
+    """
+    cluster = Cluster(seed=3, size=3)
+    cluster.start("s1", "s2")
+    leader = cluster.elect()
+    cluster.run(1)
+    [wiped] = {"s1", "s2"} - {leader.settings.server_id}
+    decided(cluster, leader, Change(removed=(wiped, "s3")))
+    cluster.network.partition([leader.settings.server_id], [wiped, "s3"])
+    restart_with_an_empty_disk(cluster, wiped)
+    cluster.start("s3")
+    return cluster, leader, wiped
+
+
+def test_a_removed_founder_is_not_elected_with_the_vote_of_a_wiped_server():
+    """M21."""
+    cluster, leader, wiped = removed_founder_meets_wiped_server()
+    cluster.run(10)
+    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]
+    assert cluster.node("s3").raft.role.refusals[wiped].reason is RefusalReason.NO_VOTE
+    cluster.network.heal()
+    assert decided(cluster, leader, Change(voters=(wiped,))).voters == ("s1", "s2")
+
+
+def test_the_check_notices_before_any_election_if_a_wiped_server_would_vote(monkeypatch):
+    monkeypatch.setattr(Raft, "has_vote", True)
+    cluster, leader, wiped = removed_founder_meets_wiped_server()
+    cluster.network.partition([wiped], ["s3"])
+    cluster.run(5)
+    outcome(leader.propose(b"x"))
+    with pytest.raises(InvariantBroken, match=r"could be elected without: \('s3'"):
+        cluster.run(1)
