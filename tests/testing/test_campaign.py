@@ -2,6 +2,7 @@
 Run many seeds of every profile. No invariant may be broken, and all situations must be reached.
 
 If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, and 130 seeds with 52 %.
+600 seeds of every profile would take about an hour on 2 cores.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from txraft.testing.coverage import missing
 from txraft.testing.profiles import PROFILES
 from txraft.testing.simulation import Options
 
-SEEDS = dict.fromkeys(PROFILES, 130) | {"removals": 600, "calm": 40}
-"""By profile. Removals get most, as they have had the rarest faults. Calm runs take longest."""
+SEEDS = dict.fromkeys(PROFILES, 130) | {"removals": 600, "members": 600, "newcomers": 600, "handovers": 600, "calm": 40}
+"""By profile. Membership changes get most, as they have had the rarest faults. Calm runs take longest."""
 
 EVENTS = 18_000_000
 FAULTS = 250_000
