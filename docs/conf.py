@@ -59,7 +59,7 @@ NAVIGATION = {
 }
 """The sidebar: pages of docs/ by heading."""
 
-DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls"]
+DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls", "docs/removals"]
 
 
 def add_navigation(app, docname, source):
