@@ -238,7 +238,7 @@ def test_a_server_that_lost_its_data_accepts_founders_after_it_was_added_again()
     other_founder = attrs.evolve(GOOD, server_id="s3", cluster_id="blue")
     registry.learn_refusal(attrs.evolve(GOOD, refusal=LOST, lost_data=True))
     assert registry.refusal_of(other_founder) == (
-        "'s1' has lost its data, says 's2': remove it from the cluster and add it again"
+        "'s1' was removed or has lost its data, says 's2': remove it if it is still a member, then add it again"
     )
     registry.us = US
     assert registry.refusal_of(other_founder) is None

@@ -123,6 +123,29 @@ def test_a_wiped_founder_is_refused_by_servers_that_start_after_it_and_says_what
     wait_until(lambda: c.has_on_disk(b"value2"), "it has got everything")
 
 
+@pytest.mark.long
+def test_removed_founders_with_empty_disks_found_no_second_cluster_and_can_be_added(cluster: Cluster) -> None:
+    """M16: their raft.conf still has `servers`."""
+    a, b, c = founders(cluster)
+    wait_until(lambda: any(server.is_leader for server in (a, b, c)), "a leader")
+    assert ask(a.client_port, "set key value").startswith("OK")
+    # After two changes and a restart, the remaining server no longer knows the data directory of b.
+    for server in (b, c):
+        succeeded(cluster.raftctl("remove", server_id(server), at=a))
+        server.kill()
+        wipe(server)
+    a.kill()
+    a.start(cluster.stack)
+    wait_until(lambda: a.is_leader, "it leads on its own")
+    for server in (b, c):
+        server.start(cluster.stack)
+    refusal = f"{server_id(b)!r} was removed or has lost its data"
+    wait_until(lambda: refusal in why(cluster, c), "b refuses c")
+    assert not b.is_leader and not c.is_leader
+    succeeded(cluster.raftctl("add", server_id(b), server_id(c), at=a))
+    assert ask(b.client_port, "get key").endswith("value")
+
+
 def has_acknowledged_all(cluster: Cluster, leader: Server, follower: Server) -> bool:
     """Return whether the leader knows that the follower has the whole log."""
     [member] = [one for one in cluster.status(leader)["members"] if one["server_id"] == server_id(follower)]

@@ -152,8 +152,8 @@ class Registry:
     :ivar advertised: the addresses that this server tells its peers.
     :ivar timing: the times that this server tells its peers.
     :ivar contacts: the peers, by server id.
-    :ivar disowned_by: the member that said that this server has lost its data; empty if none has. It counts until this
-        server belongs to an epoch again.
+    :ivar disowned_by: the member that said that this server was removed or has lost its data; empty if none has. It
+        counts until this server belongs to an epoch again.
     :ivar refusal: which server refused this one last, and why; empty after a successful connection.
     :ivar when_disowned: called when `disowned_by` is set, or when a claim was wrong: some links must be closed now.
     :ivar start: this process's random id, and the term and last index that its disk had at its start. The id is 0 if
@@ -229,8 +229,10 @@ class Registry:
         is_disowned = self.disowned_by and not has_epoch(self.us.cluster_id)
         if refusal is None and is_disowned and not has_epoch(hello.cluster_id):
             # Two founders that have both lost their data would elect a leader and start an empty cluster.
-            we = quoted(self.us.server_id)
-            return f"{we} has lost its data, says {self.disowned_by}: remove it from the cluster and add it again"
+            return (
+                f"{quoted(self.us.server_id)} was removed or has lost its data, says {self.disowned_by}: "
+                "remove it if it is still a member, then add it again"
+            )
         if refusal is None and self.is_outdated(hello):
             return (
                 f"{quoted(hello.server_id)} has lost votes or entries that it had acknowledged: its data directory is "
@@ -294,7 +296,7 @@ class Registry:
         """
         Remember that a peer refused this server.
 
-        If a member says that this server has lost its data, believe it, unless this server belongs to an epoch.
+        If a member says that this server was removed or has lost its data, believe it, unless this server has an epoch.
         """
         peer = quoted(hello.server_id) if hello.server_id else "another server"
         self.refusal = f"{peer} says: {quoted(hello.refusal, MAX_SENTENCE)}"
@@ -346,7 +348,7 @@ class Registry:
 
     def refuse(self, hello: Hello, refusal: str) -> bytes:
         """Return the frame that refuses a peer. It may be a stranger, so it learns nothing else about this server."""
-        is_same_cluster, is_outdated = may_be_one(hello.cluster_id, self.us.cluster_id), self.is_outdated(hello)
+        is_outdated = self.is_outdated(hello)
         answer = Hello(
             PROTOCOL_VERSION,
             # Only a peer that knows the cluster's id can be outdated.
@@ -355,13 +357,23 @@ class Registry:
             receiver_id=hello.server_id[:_MAX_QUOTED],
             incarnation=0,
             refusal=refusal,
-            lost_data=is_same_cluster
-            and hello.server_id not in self._claims
-            and not self.is_counted(hello.server_id, hello.incarnation),
+            lost_data=self._disowns(hello),
             role=hello.role,
             is_outdated=is_outdated,
         )
         return frame(encode_hello(answer))
+
+    def _disowns(self, hello: Hello) -> bool:
+        """Return whether a refused peer has lost its data or was removed, so that it must not found a cluster."""
+        ours = self.us.cluster_id
+        if has_epoch(ours) and hello.cluster_id == name_of(ours) and hello.server_id not in self.contacts:
+            # A removed founder. The membership no longer names its data directory.
+            return True
+        return (
+            may_be_one(hello.cluster_id, ours)
+            and hello.server_id not in self._claims
+            and not self.is_counted(hello.server_id, hello.incarnation)
+        )
 
 
 def _is_new(before: Contact | None, now: Contact) -> bool:
