@@ -7,6 +7,7 @@ The cluster checks all invariants after each event, so a script can also fail be
 from __future__ import annotations
 
 import pytest
+from test_identity_clusters import put_in_empty_disk
 from test_reconfiguration import decided, outcome
 
 from txraft.core.change import Change
@@ -76,7 +77,7 @@ def removed_founder_meets_wiped_server() -> tuple[Cluster, RaftNode, str]:
     """
     Return a cluster, its leader, and the id of a wiped server. The wiped server and s3 can't reach the leader.
 
-    Both were removed before s3 first started. So by the log of s3, these two are a majority.
+    s3 was removed before its first start, together with the wiped server. By the log of s3, these two are a majority.
     """
     cluster = Cluster(seed=3, size=3)
     cluster.start("s1", "s2")
@@ -108,3 +109,52 @@ def test_the_check_notices_before_any_election_if_a_wiped_server_would_vote(monk
     outcome(leader.propose(b"x"))
     with pytest.raises(InvariantBroken, match=r"could be elected without: \('s3'"):
         cluster.run(1)
+
+
+@pytest.mark.parametrize("waits_s", [0.0, 20.0])
+def test_removed_founders_with_empty_disks_found_no_second_cluster_while_a_member_answers(waits_s):
+    """M16: their raft.conf still has `servers`, and they are two of its three. The leader soon forgets them."""
+    cluster = Cluster(seed=5, size=3)
+    cluster.start()
+    leader = cluster.elect()
+    cluster.run(1)
+    removed = tuple(server_id for server_id in cluster.ids if cluster.node(server_id) is not leader)
+    decided(cluster, leader, Change(removed=removed))
+    outcome(leader.propose(b"x"))
+    cluster.run(waits_s)
+    for server_id in removed:
+        cluster.crash(server_id)
+        # The invariants see only the cores, which would elect a leader. It is the handshake that prevents it.
+        put_in_empty_disk(cluster, server_id)
+    cluster.run(20)
+    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]
+
+
+def test_a_wiped_founder_that_restarts_while_it_catches_up_is_not_elected():
+    """
+    M21: its raft.conf still has `servers`. It has the beginning of the log, where its old disk is one of three voters.
+
+    A second voter has stayed behind since then. Together, they look like a majority.
+    """
+    cluster = Cluster(seed=5, size=3, passive=1, max_append_bytes=200, max_inflight_bytes=400)
+    cluster.start()
+    leader = cluster.elect()
+    cluster.run(1)
+    wiped, behind = (server_id for server_id in cluster.founders if cluster.node(server_id) is not leader)
+    old_index = leader.raft.log.last_index
+    cluster.crash(behind)
+    for _ in range(50):
+        outcome(leader.propose(b"x" * 100))
+        cluster.run(0.01)
+    decided(cluster, leader, Change(voters=("s4",), removed=(wiped,)))
+    cluster.crash(wiped)
+    cluster.wipe(wiped)
+    cluster.start(wiped)
+    outcome(leader.change_membership(Change(voters=(wiped,))))
+    assert cluster.run_until(lambda: cluster.node(wiped).raft.log.durable_index > old_index)
+    cluster.crash(wiped, "none")
+    cluster.network.partition([wiped, behind], [leader.settings.server_id, "s4"])
+    cluster.start(wiped, behind)
+    assert cluster.node(wiped).raft.is_disowned
+    cluster.run(10)
+    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]

@@ -650,7 +650,8 @@ class ClusterInvariants:
         index, term = len(self._committed) - 1, self._committed[-1]
         for candidate in rafts.values():
             is_campaigning = isinstance(candidate.role, PreCandidate | Candidate)
-            if candidate.log.term(index) == term or not (candidate.may_campaign or is_campaigning):
+            # The server may restart first, and forget what is committed.
+            if candidate.log.term(index) == term or not (is_campaigning or candidate.may_campaign_with(0)):
                 continue
             log = (candidate.log.last_term, candidate.log.last_index)
             votes = {
@@ -669,7 +670,7 @@ def _has_vote(voter: Raft, candidate: Raft) -> bool:
     ignores its answers: see `txraft.net.handshake`.
     """
     if voter.membership.members and not voter.memberships.at(voter.log.durable_index).members:
-        # Its first membership isn't on disk yet. Now it refuses a shorter log, and after a crash it has no vote.
+        # The voter has no membership on disk yet. It refuses a shorter log now, and has no vote after a crash.
         return False
     return voter.has_vote and candidate.membership.incarnation(voter.server_id) in (0, voter.incarnation)
 

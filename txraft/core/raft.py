@@ -275,7 +275,12 @@ class Raft:
         Voters do. So does a server whose removal is in its log and not committed. It may be the only one with that
         entry, and then no other server could be elected. Its own vote doesn't count. Thesis §4.2.2.
         """
-        return self.is_restored and any(map(self._is_this_voter_of, self.memberships.since(self.commit_index)))
+        return self.is_restored and self.may_campaign_with(self.commit_index)
+
+    def may_campaign_with(self, commit_index: int) -> bool:
+        """Return whether this server's log lets it campaign with this commit index. A restart lowers that index."""
+        # A wiped founder looks like a voter of the first membership. It must not cast the vote of its old disk.
+        return self.has_vote and any(map(self._is_this_voter_of, self.memberships.since(commit_index)))
 
     def _is_this_voter_of(self, membership: Membership) -> bool:
         """
