@@ -16,8 +16,9 @@ from txraft.testing.coverage import missing
 from txraft.testing.profiles import PROFILES
 from txraft.testing.simulation import Options
 
-SEEDS = dict.fromkeys(PROFILES, 130) | {"removals": 600, "members": 600, "newcomers": 600, "handovers": 600, "calm": 40}
-"""By profile. Membership changes get most, as they have had the rarest faults. Calm runs take longest."""
+MEMBERSHIP_PROFILES = ("removals", "rejoins", "members", "newcomers", "handovers")
+SEEDS = dict.fromkeys(PROFILES, 130) | dict.fromkeys(MEMBERSHIP_PROFILES, 600) | {"calm": 40}
+"""By profile. Membership changes get the most seeds, as they have had the rarest bugs. Calm runs take longest."""
 
 EVENTS = 18_000_000
 FAULTS = 250_000

@@ -296,6 +296,13 @@ class Cluster:
         possible = self._invariants.possible_memberships(self._rafts.values())
         return any(server_id in membership.members for membership in possible)
 
+    def is_pinned(self, server_id: str) -> bool:
+        """Return whether all founders have started, and no log on disk has this voter without its data directory id."""
+        on_disk = [raft.memberships.at(raft.log.durable_index) for raft in self._rafts.values()]
+        return {*self.founders} <= self._rafts.keys() and all(
+            membership.incarnation(server_id) for membership in on_disk if membership.is_voter(server_id)
+        )
+
     def note_loss(self, server_id: str) -> None:
         """
         Tell the invariants that a stopped server's disk lost durable data. Allowed only if `is_held_by_others`.

@@ -145,7 +145,7 @@ class Damage:
 
     def renew(self, server_id: str) -> str | None:
         """
-        Give a removed server an empty disk for good, as the documentation tells operators to do.
+        Give a removed server an empty disk for good, as operators do. Sometimes they forget to remove `servers`.
 
         This isn't done while any server might still need its votes or entries, such as one that doesn't know of the
         removal.
@@ -156,10 +156,19 @@ class Damage:
         except StorageError:
             return None
         if is_free:
+            server.is_renewed = not (self._may_stay_founder(server_id) and self._rng.random() < 0.5)
             cluster.wipe(server_id)
-            server.is_renewed = True
         cluster.start(server_id)
         return "renewed" if is_free else None
+
+    def _may_stay_founder(self, server_id: str) -> bool:
+        """
+        Return whether the cluster must stay safe if this server keeps `servers` in its raft.conf after a wipe.
+
+        Otherwise, the wiped server could be part of a majority that looks like a cluster at its first start.
+        """
+        cluster = self._cluster
+        return cluster.is_founder(server_id) and not self._begins_alone(server_id) and cluster.is_pinned(server_id)
 
     def _begins_alone(self, server_id: str) -> bool:
         """Return whether this server would form a new cluster alone if its disk were empty."""

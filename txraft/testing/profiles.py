@@ -147,6 +147,17 @@ PROFILES = {
             ("snapshot", 1),
         ),
     ),
+    # Wiped servers are added again. They get the whole log in small pieces, so they go through each old membership.
+    "rejoins": Profile(
+        seconds=8.0,
+        servers=(2, 3, 3),
+        spares=(1,),
+        requests_per_s=10.0,
+        limits={"max_append_bytes": 150, "max_inflight_bytes": 400, "snapshot_log_bytes": 1 << 20},
+        faults_per_s=8.0,
+        at_leader=0.1,
+        weights=(("renew", 10), ("change", 6), ("bounce", 6), ("blip", 3), ("isolate", 1), ("heal", 2), ("disk", 1)),
+    ),
     # Leaders add servers that may not even run, and lead long enough to notice.
     "newcomers": Profile(
         servers=(1, 3),

@@ -30,7 +30,7 @@ class Server:
     :ivar wall_shift_ms: how wrong the server's time of day is.
     :ivar apply_seconds: duration of each call of the state machine's `apply`.
     :ivar own_disk: the server's own disk while it runs with another one, else None. See `Cluster.put_in`.
-    :ivar is_renewed: whether the server got an empty disk for good, and is no founder any more.
+    :ivar is_renewed: whether the server got an empty disk for good, and its raft.conf has no `servers` any more.
     :ivar hides_history: see `SimulatedTransport`. Set for a server that goes on although its disk has lost data.
     :ivar is_old: whether its processes are of a version that doesn't forward requests.
     :ivar node: the running node, or None while the server is stopped.

@@ -136,7 +136,7 @@ OUTSIDE = {
     "handshake; tests/net/test_peer_identity.py tests this on real links",
     "M17": "servers are recovered and restored while they are stopped; unit tests do both, also with removed servers",
     "M21": "needs a founder that never ran, its removal, and another founder with an empty disk, all at once; "
-    "few seeds have that, so tests/node/test_removals.py tests it",
+    "few seeds reach this case, see tests/node/test_removals.py",
     "C05": "txraft has no leases",
     "C06": "txraft has no leases",
     "C11": "txraft servers don't forward requests, and simulated clients know the leader",
