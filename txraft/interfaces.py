@@ -610,6 +610,7 @@ class ITransport(Interface):
     """
 
     refusal = Attribute("Which server refused this one last, and why; empty after a successful connection.")
+    is_disowned = Attribute("Whether a member has said that this server was removed or has lost its data.")
 
     def start(
         identity: Identity,
@@ -626,6 +627,7 @@ class ITransport(Interface):
         :param identity: this server.
         :param receive: called with a sender's id and its messages. Messages arrive only after the handshake.
         :param met: called after a handshake, before the first message from that server. `identities` may have changed.
+            Also called when `is_disowned` becomes true.
         :param accept: called with a sender's id and the snapshot that it offers. Returns a Deferred of an
             `IPartialSnapshot` to write to. The transport commits it when everything has arrived, and closes it in any
             case. If the Deferred or the commit fails, the sender gets the reason.
@@ -652,6 +654,7 @@ class ITransport(Interface):
         Keep a connection to each of these servers. Each must have the identity that its `Contact` says.
 
         Other servers of the cluster get answers as long as they stay connected, because they may know newer members.
+        `peers` includes this server if it is a member.
         """
 
     def join(cluster_id: str) -> None:

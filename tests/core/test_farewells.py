@@ -353,7 +353,7 @@ def test_a_removed_server_with_a_new_disk_is_told_that_it_was_not_added_again():
     tick(leader, 5 * SETTINGS.max_election_ticks)
     leader.introduce({"2": 23})
     leader.step("2", PreVote(leader.term, 1, 9, 1))
-    assert [(contact.server_id, contact.incarnation) for contact in contacts(leader)] == [("2", 23)]
+    assert [(contact.server_id, contact.incarnation) for contact in contacts(leader)[1:]] == [("2", 23)]
 
 
 def test_a_learner_removed_while_it_was_down_learns_of_it_after_a_restart():

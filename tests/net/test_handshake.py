@@ -238,10 +238,21 @@ def test_a_server_that_lost_its_data_accepts_founders_after_it_was_added_again()
     other_founder = attrs.evolve(GOOD, server_id="s3", cluster_id="blue")
     registry.learn_refusal(attrs.evolve(GOOD, refusal=LOST, lost_data=True))
     assert registry.refusal_of(other_founder) == (
-        "'s1' was removed or has lost its data, says 's2': remove it if it is still a member, then add it again"
+        "'s1' was removed or has lost its data, says 's2'. Remove 's1' if it is still a member. "
+        f"Then {REJOIN}. If you have deleted that whole cluster on purpose, restart 's1'"
     )
     registry.us = US
     assert registry.refusal_of(other_founder) is None
+
+
+@pytest.mark.parametrize(("members", "lost_data"), [(("s1",), True), ((), False)])
+def test_only_a_member_tells_a_founder_that_it_was_removed(members: tuple[str, ...], lost_data: bool) -> None:
+    """M16: a new server has the cluster's id before it has a log. It would take a real founder's vote away."""
+    registry = Registry()
+    registry.us = US
+    registry.set_peers([Contact(server_id) for server_id in members])
+    founder = attrs.evolve(GOOD, cluster_id="blue")
+    assert decode_hello(registry.refuse(founder, "not a member")[HEADER_BYTES:]).lost_data is lost_data
 
 
 SECRETS = (EPOCH, "s1", "s2", "s3", "10.1.1.1:8877", "10.1.1.1:29998", 1111, 2222)

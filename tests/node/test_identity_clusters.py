@@ -123,7 +123,7 @@ def test_a_wiped_voter_is_refused_by_servers_that_never_met_it():
     cluster.elect()
     cluster.run(2)
     assert cluster.node(wiped).raft.commit_index == 0
-    assert cluster.node(wiped).raft.role.name == "pre-candidate"
+    assert not cluster.node(wiped).raft.has_vote
 
 
 def test_a_wiped_voter_counts_again_after_it_was_removed_and_added():

@@ -7,7 +7,6 @@ The cluster checks all invariants after each event, so a script can also fail be
 from __future__ import annotations
 
 import pytest
-from test_identity_clusters import put_in_empty_disk
 from test_reconfiguration import decided, outcome
 
 from txraft.core.change import Change
@@ -17,6 +16,10 @@ from txraft.core.raft import Raft
 from txraft.errors import NotLeader
 from txraft.node import RaftNode
 from txraft.testing.cluster import Cluster
+
+
+def leaders(cluster: Cluster) -> list[RaftNode]:
+    return [node for node in cluster.running() if node.status().role == "leader"]
 
 
 def restart_with_an_empty_disk(cluster: Cluster, server_id: str) -> None:
@@ -95,7 +98,7 @@ def test_a_removed_founder_is_not_elected_with_the_vote_of_a_wiped_server():
     """M21."""
     cluster, leader, wiped = removed_founder_meets_wiped_server()
     cluster.run(10)
-    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]
+    assert leaders(cluster) == [leader]
     assert cluster.node("s3").raft.role.refusals[wiped].reason is RefusalReason.NO_VOTE
     cluster.network.heal()
     assert decided(cluster, leader, Change(voters=(wiped,))).voters == ("s1", "s2")
@@ -119,15 +122,19 @@ def test_removed_founders_with_empty_disks_found_no_second_cluster_while_a_membe
     leader = cluster.elect()
     cluster.run(1)
     removed = tuple(server_id for server_id in cluster.ids if cluster.node(server_id) is not leader)
-    decided(cluster, leader, Change(removed=removed))
     outcome(leader.propose(b"x"))
+    cluster.run(1)
+    decided(cluster, leader, Change(removed=removed))
     cluster.run(waits_s)
     for server_id in removed:
         cluster.crash(server_id)
-        # The invariants see only the cores, which would elect a leader. It is the handshake that prevents it.
-        put_in_empty_disk(cluster, server_id)
+        cluster.wipe(server_id)
+    cluster.start(*removed)
     cluster.run(20)
-    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]
+    assert leaders(cluster) == [leader]
+
+    decided(cluster, leader, Change(voters=removed))
+    assert cluster.run_until(lambda: all(server.machine.commands == [b"x"] for server in cluster.servers.values()))
 
 
 def test_a_wiped_founder_that_restarts_while_it_catches_up_is_not_elected():
@@ -157,4 +164,48 @@ def test_a_wiped_founder_that_restarts_while_it_catches_up_is_not_elected():
     cluster.start(wiped, behind)
     assert cluster.node(wiped).raft.is_disowned
     cluster.run(10)
-    assert [node for node in cluster.running() if node.status().role == "leader"] == [leader]
+    assert leaders(cluster) == [leader]
+
+
+def test_wiped_founders_that_are_being_added_elect_no_leader_while_the_cluster_has_none():
+    """M16: the remaining founder accepts them, since it expects new disks. It knows the epoch, and they don't."""
+    cluster = Cluster(seed=5, size=3, passive=1)
+    cluster.start()
+    leader = cluster.elect()
+    cluster.run(1)
+    removed = tuple(server_id for server_id in cluster.founders if cluster.node(server_id) is not leader)
+    decided(cluster, leader, Change(voters=("s4",), removed=removed))
+    for server_id in removed:
+        cluster.crash(server_id)
+    outcome(leader.change_membership(Change(voters=removed)))
+    cluster.run(0.2)
+    cluster.crash("s4")
+    assert cluster.run_until(lambda: not leaders(cluster))
+    for server_id in removed:
+        cluster.wipe(server_id)
+    cluster.start(*removed)
+    cluster.run(10)
+    assert leaders(cluster) == []
+    assert "the cluster exists already" in "".join(cluster.node(removed[0]).status().waiting_for)
+
+
+def test_a_founder_that_is_told_of_its_lost_data_gives_no_vote_to_a_server_that_never_met_it():
+    """M11: the second founder has been down since before s3 first started. So it would count any disk of s3."""
+    cluster = Cluster(seed=5, size=3)
+    cluster.start("s1", "s2")
+    leader = cluster.elect()
+    cluster.run(1)
+    [behind] = {"s1", "s2"} - {leader.settings.server_id}
+    cluster.crash(behind)
+    cluster.start("s3")
+    cluster.run(3)
+    written = outcome(cluster.elect().propose(b"x"))
+    assert cluster.run_until(lambda: written == [1])
+    cluster.crash("s3")
+    cluster.wipe("s3")
+    cluster.start("s3")
+    cluster.run(3)
+    cluster.network.partition([leader.settings.server_id], [behind])
+    cluster.start(behind)
+    cluster.run(10)
+    assert leaders(cluster) == []

@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from txraft.core.candidate import Candidate, PreCandidate, reported_leaders
+from txraft.core.cluster_id import has_epoch
 from txraft.core.errors import InvalidMessage, InvariantBroken, NotLeading
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -166,6 +167,7 @@ class Raft:
     counts no more than the time that has passed. 0: nobody has begun to count.
     """
     _monotonic_ms = 0
+    _is_founded = False
 
     def __init__(
         self,
@@ -279,8 +281,15 @@ class Raft:
 
     def may_campaign_with(self, commit_index: int) -> bool:
         """Return whether this server's log lets it campaign with this commit index. A restart lowers that index."""
-        # A wiped founder looks like a voter of the first membership. It must not cast the vote of its old disk.
+        if self.has_missed_founding:
+            return False
+        # A wiped founder looks like a voter of the first membership. It must not vote in place of its old disk.
         return self.has_vote and any(map(self._is_this_voter_of, self.memberships.since(commit_index)))
+
+    @property
+    def has_missed_founding(self) -> bool:
+        """Whether the entry with the cluster's epoch is known to be committed, and this server's log lacks it."""
+        return self._is_founded and not has_epoch(self.membership.cluster_id)
 
     def _is_this_voter_of(self, membership: Membership) -> bool:
         """
@@ -324,6 +333,20 @@ class Raft:
         if isinstance(self.role, Leader):
             self.role.reconfiguration.forget_replaced(self.role.progress)
             self.role.reconfiguration.identify()
+
+    def set_founding(self, is_founded: bool, is_disowned: bool) -> None:
+        """
+        Say what handshakes have shown. Without that, a wiped founder behaves as at the cluster's first start.
+
+        :param is_founded: another member knows the cluster's epoch.
+        :param is_disowned: a member says that this server was removed or has lost its data. From then on, this server
+            has no vote until its log names its data directory.
+        """
+        could_campaign = self.may_campaign
+        self._is_founded = is_founded
+        self.is_founder = self.is_founder and not is_disowned
+        if could_campaign and not self.may_campaign and isinstance(self.role, PreCandidate | Candidate):
+            self.become_follower(self.term, None)
 
     def set_time(self, time_ms: int, monotonic_ms: int) -> None:
         """

@@ -175,6 +175,8 @@ class Registry:
         self.start = (0, 0, 0)
         self.acknowledged: Callable[[str, int], tuple[int, int]] = lambda server_id, incarnation: (0, 0)
         self.outdated: Callable[[str], None] = lambda reason: None
+        self._was_member = False
+        """Whether this server's log has named it as a member. A new server may know no members at all."""
         self._known: dict[str, Hello] = {}
         self._claims: set[str] = set()
         """The servers in `_known` that have only connected to this one. Anybody can say that it is one of them."""
@@ -191,6 +193,7 @@ class Registry:
         A server that was removed and added again counts as new, so its old data directory is forgotten, too.
         """
         by_id = {contact.server_id: contact for contact in contacts if contact.server_id != self.us.server_id}
+        self._was_member |= len(by_id) < len(contacts)
         before, self.contacts = self.contacts, dict(sorted(by_id.items()))
         pinned = self._pinned
         new = {server_id for server_id, contact in by_id.items() if _is_new(before.get(server_id), contact)}
@@ -229,9 +232,10 @@ class Registry:
         is_disowned = self.disowned_by and not has_epoch(self.us.cluster_id)
         if refusal is None and is_disowned and not has_epoch(hello.cluster_id):
             # Two founders that have both lost their data would elect a leader and start an empty cluster.
+            we = quoted(self.us.server_id)
             return (
-                f"{quoted(self.us.server_id)} was removed or has lost its data, says {self.disowned_by}: "
-                "remove it if it is still a member, then add it again"
+                f"{we} was removed or has lost its data, says {self.disowned_by}. Remove {we} if it is still a member. "
+                f"Then {_REJOIN}. If you have deleted that whole cluster on purpose, restart {we}"
             )
         if refusal is None and self.is_outdated(hello):
             return (
@@ -304,6 +308,7 @@ class Registry:
         if hello.lost_data and is_one_of_us and not has_epoch(self.us.cluster_id) and not self.disowned_by:
             self.disowned_by = quoted(hello.server_id)
             self.when_disowned()
+            self.met()
         if hello.is_outdated and has_epoch(hello.cluster_id) and hello.cluster_id == self.us.cluster_id:
             self.outdated(self.refusal)
 
@@ -368,7 +373,7 @@ class Registry:
         ours = self.us.cluster_id
         if has_epoch(ours) and hello.cluster_id == name_of(ours) and hello.server_id not in self.contacts:
             # A removed founder. The membership no longer names its data directory.
-            return True
+            return self._was_member
         return (
             may_be_one(hello.cluster_id, ours)
             and hello.server_id not in self._claims

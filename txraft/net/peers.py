@@ -47,7 +47,7 @@ from txraft.net.handshake import (
     wrong_server,
 )
 from txraft.net.snapshot_links import MAX_FRAME_BYTES, AcceptSnapshot, SnapshotReception, SnapshotTransfer
-from txraft.net.tcp import describe_address, why_not_connected, write_now
+from txraft.net.tcp import describe_address, listen_now, why_not_connected, write_now
 
 REACHABLE = "reachable"
 """What `PeerTransport.probe` returns for a server that this one could work with."""
@@ -149,7 +149,7 @@ class PeerTransport:
             when_connected=self._dial_back,
             when_disconnected=self._drop_stranger,
         )
-        self._port = _listen(self._listen_endpoint, acceptor)
+        self._port = listen_now(self._listen_endpoint, acceptor)
         self._acceptor = acceptor
         self.set_peers(tuple(self._registry.contacts.values()))
 
@@ -257,6 +257,11 @@ class PeerTransport:
         """See `ITransport`."""
         return self._registry.refusal
 
+    @property
+    def is_disowned(self) -> bool:
+        """See `ITransport`."""
+        return bool(self._registry.disowned_by)
+
     def probe(self, server_id: str, address: str) -> Deferred[str]:
         """
         Find out whether a server answers at an address and would accept this one. It doesn't become a peer.
@@ -338,17 +343,6 @@ class PeerTransport:
             peer.when_answered = lambda: self._drop_stranger(server_id)
         else:
             self._stop_peer(server_id, "the peer has disconnected")
-
-
-def _listen(endpoint: IStreamServerEndpoint, acceptor: Acceptor) -> IListeningPort:
-    """Open the port at once, as all endpoints of Twisted can, so that `start` can raise an error."""
-    outcome: list[Any] = []
-    endpoint.listen(acceptor).addBoth(outcome.append)
-    assert outcome, f"{endpoint} did not listen at once"
-    if isinstance(outcome[0], Failure):
-        outcome[0].raiseException()
-    port: IListeningPort = outcome[0]
-    return port
 
 
 class Peer:

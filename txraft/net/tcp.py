@@ -12,7 +12,15 @@ from typing import Any
 
 from twisted.internet.error import ConnectError, UnknownHostError
 from twisted.internet.error import TimeoutError as ConnectTimeout
-from twisted.internet.interfaces import IAddress, ISSLTransport, ISystemHandle, ITCPTransport
+from twisted.internet.interfaces import (
+    IAddress,
+    IListeningPort,
+    ISSLTransport,
+    IStreamServerEndpoint,
+    ISystemHandle,
+    ITCPTransport,
+)
+from twisted.internet.protocol import Factory
 from twisted.internet.tcp import Connection
 from twisted.python.failure import Failure
 
@@ -111,6 +119,17 @@ def describe_address(address: IAddress | None) -> tuple[str, str]:
     """Return the host and `host:port` of a connection's other end."""
     host, port = getattr(address, "host", None), getattr(address, "port", None)
     return (host, format_address(host, port)) if host and port else (str(address), str(address))
+
+
+def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningPort:
+    """Open the port at once, as all endpoints of Twisted can, so that the caller can raise an error."""
+    outcome: list[Any] = []
+    endpoint.listen(factory).addBoth(outcome.append)
+    assert outcome, f"{endpoint} did not listen at once"
+    if isinstance(outcome[0], Failure):
+        outcome[0].raiseException()
+    port: IListeningPort = outcome[0]
+    return port
 
 
 def write_now(transport: Any, data: bytes) -> None:

@@ -290,7 +290,7 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
     """
     Return the servers that this one keeps a link to, sorted by server id.
 
-    These are the members, and also:
+    These are the members, including this server if it is one, and also:
 
     - the previous members, until the current membership is committed;
     - the leader, which may have removed itself, or may have been added by an entry that isn't here yet;
@@ -305,7 +305,9 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
     if isinstance(raft.role, Leader):
         server_ids |= raft.role.progress.keys()
         departing = raft.role.reconfiguration.departing
-    known = {server_id: now if server_id in now.members else before for server_id in server_ids - {raft.server_id}}
+    if raft.server_id not in now.members:
+        server_ids.discard(raft.server_id)
+    known = {server_id: now if server_id in now.members else before for server_id in server_ids}
     return tuple(
         Contact(
             server_id,
@@ -316,6 +318,14 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
         )
         for server_id in sorted(known)
     )
+
+
+def introduce_peers(raft: Raft, transport: ITransport) -> None:
+    """Tell the core what the handshakes have shown."""
+    identities, members = transport.identities(), raft.membership.members
+    raft.introduce({server_id: identity.incarnation for server_id, identity in identities.items()})
+    is_founded = any(ids.has_epoch(peer.cluster_id) for peer in identities.values() if peer.server_id in members)
+    raft.set_founding(is_founded, transport.is_disowned)
 
 
 def awaits_founders(raft: Raft, transport: ITransport) -> bool:

@@ -60,6 +60,7 @@ from txraft.node.membership import (
     awaits_founders,
     contacts,
     contacts_key,
+    introduce_peers,
     known_cluster_id,
     plan_change,
     sentence,
@@ -642,9 +643,7 @@ class RaftNode(Service):
         self._flush(self._introduce_peers)
 
     def _introduce_peers(self, raft: Raft) -> None:
-        """Tell the core which data directories the peers have."""
-        identities = self._transport.identities()
-        raft.introduce({server_id: identity.incarnation for server_id, identity in identities.items()})
+        introduce_peers(raft, self._transport)
         self._timing_log.check(raft)
 
     def _tick(self) -> None:

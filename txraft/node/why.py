@@ -155,6 +155,8 @@ def _majority(membership: Membership) -> str:
 def _why_no_campaign(raft: Raft) -> str:
     if not raft.membership.is_voter(raft.server_id):
         return "it has no vote"
+    if raft.has_missed_founding:
+        return "the cluster exists already, and this server has yet to receive its log"
     if not raft.is_restored:
         return "its state machine is not restored yet"
     return f"its log does not say yet that {raft.server_id} has this data directory"

@@ -297,7 +297,7 @@ class Cluster:
         return any(server_id in membership.members for membership in possible)
 
     def is_pinned(self, server_id: str) -> bool:
-        """Return whether all founders have started, and no log on disk has this voter without its data directory id."""
+        """Return whether all founders have started, and each log on disk with this voter names its data directory."""
         on_disk = [raft.memberships.at(raft.log.durable_index) for raft in self._rafts.values()]
         return {*self.founders} <= self._rafts.keys() and all(
             membership.incarnation(server_id) for membership in on_disk if membership.is_voter(server_id)

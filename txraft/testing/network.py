@@ -420,6 +420,10 @@ class SimulatedTransport:
     def refusal(self) -> str:
         return self._registry.refusal
 
+    @property
+    def is_disowned(self) -> bool:
+        return bool(self._registry.disowned_by)
+
     def stop(self) -> Deferred[None]:
         self._network.detach(self)
         return succeed(None)
