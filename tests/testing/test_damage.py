@@ -120,7 +120,7 @@ def test_a_wiped_server_is_ignored():
     assert damage.wipe(follower) == "wiped disk"
     cluster.run(2)
     wiped = cluster.node(follower)
-    assert (wiped.raft.commit_index, wiped.raft.role.name) == (0, "pre-candidate")
+    assert (wiped.raft.commit_index, wiped.raft.role.name, wiped.raft.has_vote) == (0, "follower", False)
     assert cluster.network.refused > before
     damage.end()
     assert cluster.run_until(lambda: cluster.node(follower).raft.applied_index >= 21, 5)
