@@ -279,7 +279,14 @@ class Endings:
         They may not be, because an earlier request to change the membership can take effect only now.
         """
         is_true = self._cluster.run_until(holds, limit_s)
-        require(is_true or not self._cluster.is_quorum(majority), otherwise, limit_s, majority)
+        intact = [server_id for server_id in majority if not self._has_lost_its_log(server_id)]
+        require(is_true or not self._cluster.is_quorum(intact), otherwise, limit_s, majority)
+
+    def _has_lost_its_log(self, server_id: str) -> bool:
+        """Return whether the fault `lose-write` has left a server without a log. It must not vote. Pitfalls M21."""
+        server = self._cluster.servers[server_id]
+        raft = server.node.raft if server.node is not None else None
+        return server.hides_history and raft is not None and raft.log.last_index == 0
 
     def _draw_majority(self) -> list[str]:
         """Return a random smallest quorum. Often it excludes the leader."""
