@@ -255,6 +255,26 @@ def test_a_gap_between_snapshot_and_log_is_refused_with_the_reason(server):
     assert {path: server.disk.read_file(path) for path in server.disk.file_names()} == before
 
 
+@pytest.mark.parametrize("own_snapshot", [0, 2])
+@pytest.mark.parametrize("index", [pytest.param(20, id="ahead of the log"), pytest.param(3, id="of another term")])
+def test_a_damaged_snapshot_that_has_yet_to_replace_the_log_is_refused(server, own_snapshot, index):
+    """S11: on a full disk, the old log stays for long, and the server acknowledges the snapshot meanwhile."""
+    server.fill(1, 4)
+    server.write(HardState(2, None))
+    if own_snapshot:
+        server.take(own_snapshot)
+    server.close()
+    path = f"{SNAPSHOTS}/{index:020d}-{2:020d}.snapshot"
+    data, offer = encoded(meta(index, 2))
+    server.disk.write_file(path, data[:-1])
+
+    with pytest.raises(StorageError, match=rf"entry {index} of term 2 is missing.*{path}: damaged"):
+        server.open()
+
+    server.disk.write_file(path, data)
+    assert server.open().snapshot == offer
+
+
 def test_if_the_snapshots_are_missing_the_error_says_so(server):
     """The snapshots were deleted, or their disk isn't mounted."""
     server.fill(1, 12)

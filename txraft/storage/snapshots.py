@@ -12,7 +12,8 @@ snapshots and the log are deleted after that. A crash can leave these states:
 - **It crashed while a snapshot was received.** A `.part` file is left. The transfer continues where it stopped.
 - **It crashed after renaming a snapshot.** More snapshots than `keep` may be there. The next start deletes them.
 
-A start uses the newest intact snapshot. If the disk has damaged the newest one, it uses the one before.
+A start uses the newest intact snapshot. If the disk has damaged the newest one, it uses the one before. The log
+must then have the entries between the two, or the server doesn't start.
 """
 
 from __future__ import annotations
@@ -46,6 +47,13 @@ def _prefix(meta: SnapshotMeta) -> str:
     return f"{meta.last_index:020d}-{meta.last_term:020d}"
 
 
+def last_entry_of(path: str) -> tuple[int, int]:
+    """Return the index and term of a snapshot's last entry. They are in its name, so the file may be damaged."""
+    match = _NAME.fullmatch(os.path.basename(path))
+    assert match is not None, path
+    return int(match[1]), int(match[2])
+
+
 def snapshot_paths(files: IFileSystem, directory: str) -> list[str]:
     """Return the paths of the snapshots in `directory`, oldest first. Damaged ones count. No directory, no paths."""
     try:
@@ -61,6 +69,7 @@ class SnapshotDirectory:
 
     :ivar kept: the usable snapshots, newest first; at most `keep` after a new one was added.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
+    :ivar skipped: last index and term of the newest snapshot if `open` found it damaged, otherwise None.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int) -> None:
@@ -70,6 +79,7 @@ class SnapshotDirectory:
         self.path = path
         self.kept: tuple[Snapshot, ...] = ()
         self.problem = ""
+        self.skipped: tuple[int, int] | None = None
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
 
@@ -88,7 +98,9 @@ class SnapshotDirectory:
                 found.append(self._examine(name, whole=not found))
             except DamagedSnapshot as error:
                 self.problem = self.problem or str(error)
-                _log.error("{error}. The server uses the snapshot before it, if there is one", error=error)
+                if not found:
+                    self.skipped = self.skipped or last_entry_of(name)
+                _log.error("{error}. The server tries the snapshot before it, if there is one", error=error)
         self.kept = tuple(found[: self._keep])
         for snapshot in found[self._keep :]:
             self._files.unlink(self.path_of(snapshot.meta))
@@ -354,6 +366,11 @@ class SnapshotStore:
     def problem(self) -> str:
         """See `ISnapshotStore`."""
         return self._directory.problem
+
+    @property
+    def skipped(self) -> tuple[int, int] | None:
+        """See `SnapshotDirectory`."""
+        return self._directory.skipped
 
     def recover(self) -> Snapshot | None:
         """Open the directory, and return the newest intact snapshot or None. Blocks."""

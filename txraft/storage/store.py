@@ -156,7 +156,7 @@ class LogStore:
         else:
             first_index, previous_term = snapshot.meta.last_index + 1, snapshot.meta.last_term
         try:
-            return wal.recover(first_index, previous_term)
+            return wal.recover(first_index, previous_term, self.snapshots.skipped)
         except DamagedLog as error:
             if not self.snapshots.problem:
                 raise

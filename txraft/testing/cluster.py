@@ -262,9 +262,13 @@ class Cluster:
 
         :raises StorageError: the server can't start with this disk.
         """
-        log, found = self._rafts[server_id].log, self._recovered(server_id).log
+        log = self._rafts[server_id].log
         term = log.term(log.durable_index)
-        return found.last_index < log.durable_index or term is None or not found.matches(log.durable_index, term)
+        return term is None or not self.has_on_disk(server_id, log.durable_index, term)
+
+    def has_on_disk(self, server_id: str, index: int, term: int) -> bool:
+        """Return whether a stopped server would start with this entry. Raises the same errors as `has_lost`."""
+        return self._recovered(server_id).log.matches(index, term)
 
     def _recovered(self, server_id: str) -> Raft:
         """Return the state that a stopped server would start with."""

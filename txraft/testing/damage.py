@@ -15,6 +15,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.errors import StorageError
 from txraft.interfaces import Identity
+from txraft.storage.snapshots import last_entry_of
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
 from txraft.testing.disk_files import SECTOR_BYTES
@@ -56,10 +57,15 @@ class Damage:
         return "rot harmless"
 
     def _does_without(self, server_id: str, path: str) -> bool:
-        """Remove a file. Return whether the stopped server can start without it, and has lost nothing."""
-        self._cluster.servers[server_id].disk.remove_file(path)
+        """
+        Remove a snapshot. Return whether the stopped server can start without it, and has lost nothing.
+
+        All entries of the snapshot count. After a crash, a server can't know whether it has acknowledged them.
+        """
+        cluster = self._cluster
+        cluster.servers[server_id].disk.remove_file(path)
         try:
-            return not self._cluster.has_lost(server_id)
+            return not cluster.has_lost(server_id) and cluster.has_on_disk(server_id, *last_entry_of(path))
         except StorageError:
             return False
 
