@@ -20,6 +20,7 @@ from txraft.core.messages import (
     PreVoteResponse,
     RequestVote,
 )
+from txraft.core.raft import STRANGER_TIMEOUTS
 
 
 class TestPreVote:
@@ -76,6 +77,35 @@ class TestPreVote:
         tick(server, SETTINGS.min_election_ticks)
         server.step("2", RequestVote(3, 99, 99))
         assert server.voted_for == "2"
+
+    def test_a_server_promises_no_vote_while_its_disk_is_stalled(self):
+        """D14: the candidate would wait for this vote, instead of asking the others again."""
+        server = make_server(term=1)
+        server.step("2", append_entries(1, "1@1", "1:a"))
+        assert server.ready().persist is not None
+        tick(server, SETTINGS.stalled_disk_ticks - 1)
+        assert answer_to_pre_vote(server, "3") == "3< PreVoteResponse term=2 round=1 granted"
+        tick(server)
+        assert answer_to_pre_vote(server, "3") == "3< PreVoteResponse term=1 round=1 (stalled disk)"
+        server.persisted()
+        assert answer_to_pre_vote(server, "3") == "3< PreVoteResponse term=2 round=1 granted"
+
+    def test_a_server_promises_a_stranger_its_vote_only_when_it_would_give_it(self):
+        """E14: this server has missed that server 9 was added."""
+        server = make_server(term=1)
+        tick(server, STRANGER_TIMEOUTS * SETTINGS.max_election_ticks - 1)
+        assert answer_to_pre_vote(server, "9") == "9< PreVoteResponse term=1 round=1 (stranger)"
+        server.step("9", RequestVote(2, 9, 1))
+        assert server.voted_for is None
+        tick(server)
+        assert answer_to_pre_vote(server, "9") == "9< PreVoteResponse term=2 round=1 granted"
+        server.step("9", RequestVote(2, 9, 1))
+        assert server.voted_for == "9"
+
+
+def answer_to_pre_vote(server, sender):
+    server.step(sender, PreVote(2, 1, 9, 1))
+    return sent(server, persist=False)[-1]
 
 
 class TestCheckQuorum:

@@ -146,6 +146,8 @@ def test_a_removed_server_that_cannot_learn_of_its_removal_says_how_to_find_out(
         (Refusal(RefusalReason.LEADER, "REFUSER"), "REFUSER (it is the leader)."),
         (Refusal(RefusalReason.VOTED, "s9"), "REFUSER (it has voted for s9)."),
         (Refusal(RefusalReason.NO_VOTE), "REFUSER (it is new or has lost its data, and has no vote yet)."),
+        (Refusal(RefusalReason.STALLED_DISK), "REFUSER (its disk hangs, so it can't store a vote)."),
+        (Refusal(RefusalReason.STRANGER), "REFUSER (its log doesn't list this server as a member)."),
         (Refusal(RefusalReason.UNKNOWN), "REFUSER."),
         (None, "REFUSER."),
     ],

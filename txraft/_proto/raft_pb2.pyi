@@ -26,6 +26,8 @@ class RefusalReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     VOTED: _ClassVar[RefusalReason]
     LOG: _ClassVar[RefusalReason]
     NO_VOTE: _ClassVar[RefusalReason]
+    STALLED_DISK: _ClassVar[RefusalReason]
+    STRANGER: _ClassVar[RefusalReason]
 
 class ProposeOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -44,6 +46,8 @@ LEADER: RefusalReason
 VOTED: RefusalReason
 LOG: RefusalReason
 NO_VOTE: RefusalReason
+STALLED_DISK: RefusalReason
+STRANGER: RefusalReason
 APPENDED: ProposeOutcome
 NOT_LEADING: ProposeOutcome
 OVERLOADED: ProposeOutcome

@@ -98,8 +98,7 @@ class Leader(Role):
         if self._check_elapsed_ticks >= settings.max_election_ticks:
             self._check_elapsed_ticks = 0
             self._check_quorum()
-        write_age_ticks = self.raft.write_age_ticks
-        if write_age_ticks is not None and write_age_ticks >= settings.stalled_disk_ticks:
+        if self.raft.is_disk_stalled:
             self.step_down()
 
     def _check_quorum(self) -> None:

@@ -244,6 +244,11 @@ class Raft:
         return self.term == durable.term and self.voted_for == durable.voted_for
 
     @property
+    def is_disk_stalled(self) -> bool:
+        """Whether the write in progress has taken `stalled_disk_ticks` or longer."""
+        return self.write_age_ticks is not None and self.write_age_ticks >= self.settings.stalled_disk_ticks
+
+    @property
     def is_disowned(self) -> bool:
         """
         Whether the member with this server's id has another data directory.
@@ -394,7 +399,7 @@ class Raft:
         if isinstance(message, PreVoteResponse) and message.refusal is not None:
             self._note_reported_leader(message.refusal)
         is_claim = isinstance(message, AppendEntries) and message.term == self.term and self.leader_id is None
-        if is_claim and not self._is_believed(sender):
+        if is_claim and not self.believes(sender):
             return
         if message.term > self.term:
             if self._may_raise_term(sender, message):
@@ -422,13 +427,13 @@ class Raft:
 
         A server that isn't a member changes no term, so a removed one can't depose a leader, whatever it says.
         """
-        if not self._is_believed(sender):
+        if not self.believes(sender):
             return False
         if isinstance(message, RequestVote):
             return message.told_by_leader or not self.hears_leader()
         return not isinstance(message, PreVote) and not (isinstance(message, PreVoteResponse) and message.granted)
 
-    def _is_believed(self, sender: str) -> bool:
+    def believes(self, sender: str) -> bool:
         """
         Return whether this server follows `sender` into a new term, or as a leader.
 

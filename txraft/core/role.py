@@ -72,7 +72,7 @@ class Role:
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """Say whether this server would vote for the sender. Changes nothing here. Thesis §9.6."""
         raft = self.raft
-        refusal = self._pre_vote_refusal(message)
+        refusal = self._pre_vote_refusal(sender, message)
         granted = message.term > raft.term and refusal is None
         # A refusal carries our term. Otherwise a server with a lower term could never win an election.
         raft.send(sender, PreVoteResponse(message.term if granted else raft.term, message.round, granted, refusal))
@@ -88,11 +88,18 @@ class Role:
     def vote_given(self) -> None:
         """Handle that this server has just granted its vote."""
 
-    def _pre_vote_refusal(self, message: PreVote) -> Refusal | None:
+    def _pre_vote_refusal(self, sender: str, message: PreVote) -> Refusal | None:
         """Return why this server wouldn't vote for the sender in a new term, or None if it would."""
         if self.raft.hears_leader():
             return Refusal(RefusalReason.LEADER, self.raft.leader_id or "")
-        return self._refusal_in_any_term(message)
+        if refusal := self._refusal_in_any_term(message):
+            return refusal
+        # A candidate waits several election timeouts for a promised vote. So don't promise one that wouldn't come.
+        if self.raft.is_disk_stalled:
+            return Refusal(RefusalReason.STALLED_DISK)
+        if not self.raft.believes(sender):
+            return Refusal(RefusalReason.STRANGER)
+        return None
 
     def _vote_refusal(self, sender: str, message: RequestVote) -> Refusal | None:
         """

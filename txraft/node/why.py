@@ -206,6 +206,10 @@ def _refusal(voter: str, refusal: Refusal | None, raft: Raft) -> str:
             )
         case RefusalReason.NO_VOTE:
             return " (it is new or has lost its data, and has no vote yet)"
+        case RefusalReason.STALLED_DISK:
+            return " (its disk hangs, so it can't store a vote)"
+        case RefusalReason.STRANGER:
+            return " (its log doesn't list this server as a member)"
     return ""
 
 

@@ -31,9 +31,10 @@ _LEADER_IS_ALIVE = "refused: a leader is alive"
 _IGNORED = "ignored: a leader is alive"
 _TOLD = "term raised: the leader that is alive has told it to"
 _LOG_IS_BEHIND = "refused: its log is behind"
+_NO_PROMISE = "refused: the vote would not come"
 
 OUTCOMES = {
-    "PreVote": ("granted", "refused: its term is not new", _LEADER_IS_ALIVE, _LOG_IS_BEHIND),
+    "PreVote": ("granted", "refused: its term is not new", _LEADER_IS_ALIVE, _LOG_IS_BEHIND, _NO_PROMISE),
     "PreVoteResponse": ("term raised", "ignored", "of another round", *_COUNTED),
     "RequestVote": (
         "outdated",
@@ -115,7 +116,7 @@ IMPOSSIBLE: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {
         _NO_LEADER: (_IGNORED,),
         _LED_BY_NOBODY: OUTCOMES["AppendEntriesResponse"][4:],
     },
-    ("leader", "PreVote"): {_LEADS: ("granted", _LOG_IS_BEHIND)},
+    ("leader", "PreVote"): {_LEADS: ("granted", _LOG_IS_BEHIND, _NO_PROMISE)},
     ("leader", "PreVoteResponse"): {_NOT_ASKED: ("of another round", *_COUNTED)},
     ("leader", "RequestVote"): {
         _LEADS: ("term raised",),
@@ -195,7 +196,11 @@ def _of_pre_vote(step: Step) -> str:
         return "granted"
     if message.term <= step.term:
         return "refused: its term is not new"
-    return _LEADER_IS_ALIVE if step.heard_leader else _of_refused_log(step, message)
+    if step.heard_leader:
+        return _LEADER_IS_ALIVE
+    outcome = _of_refused_log(step, message)
+    could_vote = not step.raft.is_disk_stalled and step.raft.believes(step.sender)
+    return outcome if outcome == _LOG_IS_BEHIND or could_vote else _NO_PROMISE
 
 
 def _of_refused_log(step: Step, message: PreVote | RequestVote) -> str:
