@@ -52,7 +52,7 @@ class Refusal:
     LOG: the sender's log is behind the server's, which ends at `last_log_index` with `last_log_term`. If the server was
     removed, `server_id` is a member of the cluster. The sender may know none.
     NO_VOTE: the server is new or has lost its data, and has no vote yet.
-    STALLED_DISK: the server's disk hangs, so it couldn't store a vote.
+    STALLED_DISK: the server's disk is stalled, so it couldn't store a vote.
     STRANGER: the sender isn't a member in the server's log, and the server still waits for a member to lead.
     """
 

@@ -207,9 +207,9 @@ def _refusal(voter: str, refusal: Refusal | None, raft: Raft) -> str:
         case RefusalReason.NO_VOTE:
             return " (it is new or has lost its data, and has no vote yet)"
         case RefusalReason.STALLED_DISK:
-            return " (its disk hangs, so it can't store a vote)"
+            return " (its disk is stalled, so it can't store a vote)"
         case RefusalReason.STRANGER:
-            return " (its log doesn't list this server as a member)"
+            return " (this server isn't a member in its log, so members may try first)"
     return ""
 
 
