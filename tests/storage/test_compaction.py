@@ -258,7 +258,7 @@ def test_a_gap_between_snapshot_and_log_is_refused_with_the_reason(server):
 @pytest.mark.parametrize("own_snapshot", [0, 2])
 @pytest.mark.parametrize("index", [pytest.param(20, id="ahead of the log"), pytest.param(3, id="of another term")])
 def test_a_damaged_snapshot_that_has_yet_to_replace_the_log_is_refused(server, own_snapshot, index):
-    """S11: on a full disk, the old log stays for long, and the server acknowledges the snapshot meanwhile."""
+    """S11: on a full disk, the old log stays for a long time, and the server acknowledges the snapshot meanwhile."""
     server.fill(1, 4)
     server.write(HardState(2, None))
     if own_snapshot:
@@ -268,7 +268,7 @@ def test_a_damaged_snapshot_that_has_yet_to_replace_the_log_is_refused(server, o
     data, offer = encoded(meta(index, 2))
     server.disk.write_file(path, data[:-1])
 
-    with pytest.raises(StorageError, match=rf"entry {index} of term 2 is missing.*{path}: damaged"):
+    with pytest.raises(StorageError, match=rf"^{path}: this snapshot is damaged.* lacks its entry {index} of term 2"):
         server.open()
 
     server.disk.write_file(path, data)

@@ -134,6 +134,24 @@ def test_a_log_replaced_by_a_snapshot_is_no_damage_but_cannot_be_edited(server):
     assert server.open().snapshot == offer
 
 
+def test_a_log_that_lacks_the_entries_of_a_damaged_snapshot_is_a_problem_and_cannot_be_edited(server):
+    """S11: a start refuses this directory, too."""
+    server.disk.write_file(f"{SNAPSHOTS}/{50:020d}-{1:020d}.snapshot", b"garbage" * 9)
+    assert "the log lacks its entry 50 of term 1" in findings(server)[-1].problem
+    with stopped(server) as data, pytest.raises(StorageError, match="the log lacks its entry 50"):
+        data.append([run(13, "x")])
+
+
+def test_entries_of_a_damaged_snapshot_cannot_be_chopped(server):
+    """They are committed, and the server wouldn't start without them."""
+    server.disk.write_file(f"{SNAPSHOTS}/{9:020d}-{1:020d}.snapshot", b"garbage" * 9)
+    with stopped(server) as data:
+        with pytest.raises(StorageError, match="it is in the snapshot at entry 9"):
+            data.chop(9)
+        data.chop(10)
+    assert server.open().runs[-1].last_index == 9
+
+
 def test_a_log_of_a_later_term_than_the_vote_is_a_problem():
     server = Server()
     server.open()

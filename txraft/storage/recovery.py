@@ -25,10 +25,11 @@ from twisted.logger import Logger
 
 from txraft import codec
 from txraft.core.log import EntryRun
-from txraft.errors import DamagedLog, ProtocolError
+from txraft.errors import DamagedLog, DamagedSnapshot, ProtocolError
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, directory_of, other_format
 from txraft.storage.segment import BadHeader, OtherFormat, SegmentHeader
+from txraft.storage.snapshots import last_entry_of
 
 _log = Logger()
 
@@ -87,6 +88,25 @@ class RecoveredLog:
             if run.first_index <= index:
                 return index <= self.last_index and run.term == term
         return index == self.base_index
+
+    def require_entries_of(self, damaged_snapshot: str) -> None:
+        """
+        Check that the log makes up for a damaged snapshot.
+
+        A server acknowledges a leader's snapshot before it has replaced its log. On a full disk, the old log may stay
+        for a long time.
+
+        :param damaged_snapshot: path of the newest snapshot if it is damaged, otherwise an empty string.
+        :raises DamagedSnapshot: the log lacks the snapshot's last entry.
+        """
+        if not damaged_snapshot:
+            return
+        index, term = last_entry_of(damaged_snapshot)
+        if not self.agrees(index, term):
+            raise DamagedSnapshot(
+                f"{damaged_snapshot}: this snapshot is damaged, and the log lacks its entry {index} of term {term}. "
+                f"{REMEDY}"
+            )
 
 
 def segment_path(log_path: str, sequence: int) -> str:

@@ -48,7 +48,7 @@ def _prefix(meta: SnapshotMeta) -> str:
 
 
 def last_entry_of(path: str) -> tuple[int, int]:
-    """Return the index and term of a snapshot's last entry. They are in its name, so the file may be damaged."""
+    """Return the index and term of a snapshot's last entry. Reads only the name, so it works for a damaged file."""
     match = _NAME.fullmatch(os.path.basename(path))
     assert match is not None, path
     return int(match[1]), int(match[2])
@@ -69,7 +69,7 @@ class SnapshotDirectory:
 
     :ivar kept: the usable snapshots, newest first; at most `keep` after a new one was added.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
-    :ivar skipped: last index and term of the newest snapshot if `open` found it damaged, otherwise None.
+    :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int) -> None:
@@ -79,7 +79,7 @@ class SnapshotDirectory:
         self.path = path
         self.kept: tuple[Snapshot, ...] = ()
         self.problem = ""
-        self.skipped: tuple[int, int] | None = None
+        self.skipped = ""
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
 
@@ -99,7 +99,7 @@ class SnapshotDirectory:
             except DamagedSnapshot as error:
                 self.problem = self.problem or str(error)
                 if not found:
-                    self.skipped = self.skipped or last_entry_of(name)
+                    self.skipped = self.skipped or self._join(name)
                 _log.error("{error}. The server tries the snapshot before it, if there is one", error=error)
         self.kept = tuple(found[: self._keep])
         for snapshot in found[self._keep :]:
@@ -368,7 +368,7 @@ class SnapshotStore:
         return self._directory.problem
 
     @property
-    def skipped(self) -> tuple[int, int] | None:
+    def skipped(self) -> str:
         """See `SnapshotDirectory`."""
         return self._directory.skipped
 

@@ -28,7 +28,7 @@ from txraft.storage.files import (
 )
 from txraft.storage.recovery import RecoveredLog, Recovery, find_segments, segment_path
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
-from txraft.storage.snapshots import SnapshotDirectory, snapshot_paths
+from txraft.storage.snapshots import SnapshotDirectory, last_entry_of, snapshot_paths
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
 
@@ -263,8 +263,16 @@ class StoppedServer:
         log_id = self.state()[0].incarnation
         recovery = Recovery(self._files, self._syncs, self.paths.log_file, log_id, first_index, repair=False)
         log = recovery.run(sequences, progress)
+        newest_path, newest_index = self._newest_snapshot()
+        if newest_index >= first_index:
+            log.require_entries_of(newest_path)
         is_void = meta is not None and not log.agrees(meta.last_index, meta.last_term)
         return StoppedLog(log, snapshot, recovery.torn_bytes, is_void)
+
+    def _newest_snapshot(self) -> tuple[str, int]:
+        """Return the path and last index of the newest snapshot, even if it is damaged; ("", 0) if there is none."""
+        paths = snapshot_paths(self._files, self.paths.snapshot_dir)
+        return (paths[-1], last_entry_of(paths[-1])[0]) if paths else ("", 0)
 
     def log(self) -> StoppedLog:
         """
@@ -300,10 +308,9 @@ class StoppedServer:
         """Return how many entries `chop` would remove. Raises the same errors."""
         found = self.log()
         first_index, last_index = found.log.base_index + 1, found.last_index
-        if found.snapshot and index <= found.snapshot.meta.last_index:
-            raise StorageError(
-                f"entry {index} can't be removed: it is in the snapshot at entry {found.snapshot.meta.last_index}"
-            )
+        _, snapshot_index = self._newest_snapshot()
+        if 0 < index <= snapshot_index:
+            raise StorageError(f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}")
         if not first_index <= index <= last_index:
             raise StorageError(f"there is no entry {index}; the log has {first_index} to {last_index}")
         return last_index - index + 1

@@ -24,10 +24,10 @@ import attrs
 
 from txraft import codec
 from txraft.core.log import EntryRun
-from txraft.errors import DamagedLog, NoSpace, StorageError
+from txraft.errors import NoSpace, StorageError
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory, unlink_if_there
-from txraft.storage.recovery import REMEDY, RecoveredLog, Recovery, Segment, find_segments, segment_path
+from txraft.storage.recovery import RecoveredLog, Recovery, Segment, find_segments, segment_path
 from txraft.storage.segment import SegmentHeader
 
 _MIN_FILL_BYTES = 1 << 14
@@ -87,23 +87,20 @@ class WriteAheadLog:
         self._add_segment(1, self._next_index, needed=0)
 
     def recover(
-        self, first_index: int = 1, previous_term: int | None = None, required: tuple[int, int] | None = None
+        self, first_index: int = 1, previous_term: int | None = None, damaged_snapshot: str = ""
     ) -> list[EntryRun]:
         """
         Read an existing log and return its entries. They may begin before `first_index`, but not after it.
 
         :param previous_term: the term of the last entry in the snapshot, which is at `first_index - 1`. None if there
             is no snapshot. If the log doesn't agree with the snapshot, it is deleted, and this returns [].
-        :param required: index and term of an entry that the log must have, because its snapshot is damaged.
+        :param damaged_snapshot: see `RecoveredLog.require_entries_of`.
         :raises txraft.errors.DamagedLog: a part of the log is damaged or missing. Nothing was changed.
         """
         unlink_if_there(self._files, self._syncs, self._spare_path)
         recovery = Recovery(self._files, self._syncs, self._log_path, self._log_id, first_index)
         recovered: RecoveredLog = recovery.run(find_segments(self._files, self._log_path))
-        if required is not None and not recovered.agrees(*required):
-            # A leader's snapshot was to replace this log. The server may have acknowledged it before that was done.
-            last, (index, term) = recovered.segments[-1], required
-            raise DamagedLog(last.path, last.stop_offset, f"entry {index} of term {term} is missing", REMEDY)
+        recovered.require_entries_of(damaged_snapshot)
         self.segments, self._checksum = recovered.segments, recovered.checksum
         self._handle = self._files.open(self.segments[-1].path)
         self._next_index = recovered.last_index + 1

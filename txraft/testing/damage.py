@@ -60,7 +60,7 @@ class Damage:
         """
         Remove a snapshot. Return whether the stopped server can start without it, and has lost nothing.
 
-        All entries of the snapshot count. After a crash, a server can't know whether it has acknowledged them.
+        The log must have all entries of the snapshot. After a crash, a server can't know whether it acknowledged them.
         """
         cluster = self._cluster
         cluster.servers[server_id].disk.remove_file(path)
