@@ -46,6 +46,9 @@ def free_base_port(servers: int = 3) -> int:
 
 
 def _are_free(ports: Sequence[int]) -> bool:
+    if any(port in ENCRYPTION for port in ports):
+        # An earlier test has used this port, and `connected` would still use TLS for it.
+        return False
     with contextlib.ExitStack() as stack:
         try:
             for port in ports:
