@@ -2,7 +2,7 @@
 Run many seeds of every profile. No invariant may be broken, and all situations must be reached.
 
 If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, 320 seeds with 20 %, and 100
-seeds with 61 %. With 600 seeds of every profile, `.ci/run` would take about 85 of its 90 minutes on 2 cores.
+seeds with 61 %. With 600 seeds of every profile, `.ci/run` would take about 90 minutes on 2 cores, its limit.
 """
 
 from __future__ import annotations
