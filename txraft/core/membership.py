@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 _LISTS = ("voters", "outgoing", "learners", "next_voters", "next_learners")
 """The fields of `Membership` that are lists of server ids."""
@@ -47,6 +47,11 @@ class Membership:
     next_learners: tuple[str, ...] = ()
     incarnations: tuple[tuple[str, int], ...] = ()
     addresses: tuple[tuple[str, str], ...] = ()
+    members: tuple[str, ...] = field(init=False, repr=False, compare=False)
+    """All servers that the log is replicated to, sorted."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "members", tuple(sorted(set().union(*self.roles))))
 
     @property
     def roles(self) -> tuple[tuple[str, ...], ...]:
@@ -72,11 +77,6 @@ class Membership:
     def halves(self) -> tuple[tuple[str, ...], ...]:
         """The sets of voters that must each agree by majority: two in a joint configuration, otherwise one."""
         return (self.voters, self.outgoing) if self.outgoing else (self.voters,)
-
-    @property
-    def members(self) -> tuple[str, ...]:
-        """All servers that the log is replicated to, sorted."""
-        return tuple(sorted({*self.voters, *self.outgoing, *self.learners, *self.next_voters, *self.next_learners}))
 
     def is_voter(self, server_id: str) -> bool:
         """Return whether the server is a voter, also if only until a change ends."""
