@@ -262,9 +262,10 @@ def new_voters(configurations: Configurations) -> dict[str, int]:
 def check_sent(raft: Raft, receiver: str, message: Message) -> None:
     """Check that everything a message says or promises is durable at its sender."""
     durable, facts = raft.durable_state, (raft.server_id, message)
-    if isinstance(message, PreVote | PreVoteResponse):
+    if isinstance(message, (PreVote, PreVoteResponse)):
         return
-    require(message.term <= durable.term, "a term that is not durable is sent", *facts)
+    if not message.term <= durable.term:
+        broken("a term that is not durable is sent", *facts)
     if isinstance(message, RequestVoteResponse) and message.term == durable.term:
         has_vote = durable.voted_for == receiver
         require(has_vote or not message.granted, "a vote that is not durable is given", *facts)
@@ -273,8 +274,8 @@ def check_sent(raft: Raft, receiver: str, message: Message) -> None:
         require(not is_denied, "a granted vote is refused later", *facts)
     if isinstance(message, RequestVote):
         require(durable.voted_for == raft.server_id, "a candidate requests votes before its own is durable", *facts)
-    if isinstance(message, AppendEntriesResponse):
-        require(message.match_index <= raft.log.durable_index, "what is not durable is acknowledged", *facts)
+    if isinstance(message, AppendEntriesResponse) and not message.match_index <= raft.log.durable_index:
+        broken("what is not durable is acknowledged", *facts)
     if isinstance(message, TimeoutNow) and not isinstance(raft.role, Leader):
         # A removed leader has stepped down when this is sent. In a transfer, the sender still leads. Thesis §4.2.2.
         is_committed = raft.commit_index >= raft.memberships.current_index
@@ -297,7 +298,7 @@ class SentMessages:
         """
         check_sent(self._raft, receiver, message)
         role = self._raft.role
-        if isinstance(role, PreCandidate | Candidate) and isinstance(message, PreVote | RequestVote):
+        if isinstance(role, (PreCandidate, Candidate)) and isinstance(message, (PreVote, RequestVote)):
             if role is not self._candidacy:
                 self._check_repeated()
                 self._candidacy, self._asked = role, {}
@@ -511,10 +512,12 @@ class ClusterInvariants:
         for at in range(index + 1, log.last_index + 1):
             term = log.term(at)
             assert term is not None
-            entry = (seen.terms[at - 1], int(log.kind(at)), log.command(at))
-            require(self._entries.setdefault((at, term), entry) == entry, "Log Matching", raft.server_id, at, term)
+            kind = log.kind(at)
+            entry = (seen.terms[at - 1], kind, log.command(at))
+            if self._entries.setdefault((at, term), entry) != entry:
+                broken("Log Matching", raft.server_id, at, term)
             seen.terms.append(term)
-            if log.kind(at) is EntryKind.CONFIGURATION:
+            if kind is EntryKind.CONFIGURATION:
                 self._check_configuration(seen.configurations, raft, at)
         self._check_in_force(seen, raft)
 
@@ -649,9 +652,10 @@ class ClusterInvariants:
         """
         index, term = len(self._committed) - 1, self._committed[-1]
         for candidate in rafts.values():
-            is_campaigning = isinstance(candidate.role, PreCandidate | Candidate)
+            if candidate.log.term(index) == term:
+                continue
             # The server may restart first, and forget what is committed.
-            if candidate.log.term(index) == term or not (is_campaigning or candidate.may_campaign_with(0)):
+            if not isinstance(candidate.role, (PreCandidate, Candidate)) and not candidate.may_campaign_with(0):
                 continue
             log = (candidate.log.last_term, candidate.log.last_index)
             votes = {

@@ -6,7 +6,6 @@ import heapq
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 from twisted.internet.base import DelayedCall
 from twisted.internet.interfaces import IReactorTime
@@ -27,14 +26,22 @@ class SimulatedClock:
         self.now = 0.0
         self._queue: list[tuple[float, int, DelayedCall]] = []
         self._made = 0
+        self._hooks = (_was_cancelled, self._push, self.seconds)
 
     def seconds(self) -> float:
         return self.now
 
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kw: object) -> DelayedCall:
-        call = DelayedCall(self.now + delay, callable, args, kw, _was_cancelled, self._push, self.seconds)
+        return self.schedule(delay, callable, args, kw)
+
+    def schedule(
+        self, delay: float, callable: Callable[..., object], args: Sequence[object], kw: dict[str, object]
+    ) -> DelayedCall:
+        """Do the same as `callLater`. This is faster, because Python needn't pack the arguments."""
+        when, (cancel, reset, seconds) = self.now + delay, self._hooks
+        call = DelayedCall(when, callable, args, kw, cancel, reset, seconds)
         self._made += 1
-        heapq.heappush(self._queue, (call.time, self._made, call))
+        heapq.heappush(self._queue, (when, self._made, call))
         return call
 
     def getDelayedCalls(self) -> list[DelayedCall]:
@@ -44,31 +51,27 @@ class SimulatedClock:
         self._made += 1
         heapq.heappush(self._queue, (call.time + call.delayed_time, self._made, call))
 
-    def next_time(self) -> float | None:
-        """Return the time of the next event, or None."""
-        while self._queue:
-            when, _, call = self._queue[0]
+    def run_next(self, end: float = math.inf) -> bool:
+        """Run the next event, and move the time to it. Return False if there is none up to the time `end`."""
+        queue = self._queue
+        while queue:
+            when, _, call = queue[0]
             # This is `active()` and `getTime()`, but faster, because it runs for every event.
             is_active, due = not (call.cancelled or call.called), call.time + call.delayed_time
             if is_active and due == when:
-                return when
-            heapq.heappop(self._queue)
+                if when > end:
+                    return False
+                heapq.heappop(queue)
+                if when > self.now:
+                    self.now = when
+                call.called = 1
+                call.func(*call.args, **call.kw)
+                return True
+            heapq.heappop(queue)
             # A postponed call gets its new place only now. A call moved forward has a second place in the queue.
             if is_active and due > when:
                 self._push(call)
-        return None
-
-    def run_next(self, end: float = math.inf) -> bool:
-        """Run the next event, and move the time to it. Return False if there is none up to the time `end`."""
-        when = self.next_time()
-        if when is None or when > end:
-            return False
-        call: Any = heapq.heappop(self._queue)[2]
-        if when > self.now:
-            self.now = when
-        call.called = 1
-        call.func(*call.args, **call.kw)
-        return True
+        return False
 
 
 @implementer(IReactorTime)
@@ -110,7 +113,7 @@ class ProcessClock:
 
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kw: object) -> DelayedCall:
         late_s = self.late_s if delay else 0.0
-        return self._clock.callLater(delay / self.rate + late_s, self._run, callable, args, kw)
+        return self._clock.schedule(delay / self.rate + late_s, self._run, (callable, args, kw), {})
 
     def _run(self, call: Callable[..., object], args: Sequence[object], kw: Mapping[str, object]) -> None:
         """Run a timer now, or after a pause."""
@@ -136,7 +139,7 @@ class ProcessClock:
 
     def when_awake(self, call: Callable[[], object]) -> None:
         """Run a call now, or after a pause. A dead process never runs it."""
-        if self.is_paused:
+        if self._is_stopped or self._is_busy:
             self._held.append(call)
         elif self.is_alive:
             self._on_run()

@@ -208,9 +208,9 @@ class FakeDisk:
         """Return whether a file name with this ending changed since the last `fsync_directory` of its directory."""
         return any(name.endswith(ending) for change in self._pending for name in change)
 
-    def file_names(self) -> list[str]:
-        """Return the paths of all files, sorted."""
-        return sorted(path for path, node in self._names.items() if isinstance(node, File))
+    def file_names(self, prefix: str = "") -> list[str]:
+        """Return the paths of all files that begin with `prefix`, sorted."""
+        return sorted([path for path, node in self._names.items() if path.startswith(prefix) and type(node) is File])
 
     def read_file(self, path: str) -> bytes:
         """Return a file's content, including unsynced data."""
@@ -369,6 +369,8 @@ class FakeDisk:
                 self._when_halted()
             if self.has_halted:
                 raise Halted(f"{call} of {path}")
+        if not self._faults:
+            return
         for fault in [fault for fault in self._faults if fault.strikes(call, path)]:
             leave(fault)
             self.failed[call] += 1

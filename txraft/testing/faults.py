@@ -63,9 +63,8 @@ class Faults:
             if server.node is None or server.writer is None:
                 continue
             is_stopped = server.node.failure is not None
-            require(
-                is_stopped or not server.writer.has_failed, "a server kept running after its disk had failed", server_id
-            )
+            if server.writer.has_failed:
+                require(is_stopped, "a server kept running after its disk had failed", server_id)
             if is_stopped:
                 require(
                     isinstance(server.node.failure, StorageError) and not isinstance(server.node.failure, OutdatedData),

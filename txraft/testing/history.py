@@ -107,7 +107,9 @@ class HistoryRecorder:
         if result is None:
             raise ValueError(f"a result must not be None: {started}")
         self._free_process(started)
-        self._operations[started.call_ns] = attrs.evolve(started, result=result, return_ns=self._tick())
+        self._operations[started.call_ns] = Operation(
+            started.process, started.key, started.operation, started.argument, result, started.call_ns, self._tick()
+        )
 
     def _refused(self, started: Operation) -> None:
         self._free_process(started)

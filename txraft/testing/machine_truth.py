@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zope.interface import alsoProvides, implementer
 
-from txraft.core.invariants import require
+from txraft.core.invariants import broken, require
 from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import (
     IPreparedRestore,
@@ -86,8 +86,9 @@ class Record:
 
         :raises InvariantBroken: `holds` is false. The run ends even if a server catches this.
         """
-        with self._judging():
-            require(holds, what, *facts)
+        if not holds:
+            with self._judging():
+                broken(what, *facts)
 
     def note_snapshot(self, meta: SnapshotMeta) -> bool:
         """
@@ -184,9 +185,8 @@ class Witness:
         step = b"%d %d %d %d " % (*position, time_ms, len(text)) + text
         self._digest = hashlib.blake2b(self._digest + step, digest_size=16).digest()
         is_same = self._record.note(position, time_ms, what, self._digest)
-        with self._judging():
-            require(position > self.position, "applied twice", self._server_id, position, self.position)
-            require(is_same, "State Machine Safety", self._server_id, position, what)
+        self._record.require(position > self.position, "applied twice", self._server_id, position, self.position)
+        self._record.require(is_same, "State Machine Safety", self._server_id, position, what)
         self.position = position
 
     @property

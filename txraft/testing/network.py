@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
@@ -86,7 +86,7 @@ class Network:
         self._receivers: dict[str, SimulatedTransport] = {}
         self._arrival: dict[tuple[str, str], float] = {}
         self._resets = 0
-        self._carried: Counter[int] = Counter()
+        self._carried: defaultdict[int, int] = defaultdict(int)
         self.transfers: dict[SimulatedTransfer, None] = {}
         """Snapshot transfers in progress, used as an ordered set."""
         self.on_commit: Callable[[str, str], object] = nothing
@@ -186,19 +186,25 @@ class Network:
             return
         self._keep_for_replay(sender, receiver, payload)
         is_double = rng.random() < faults.duplicate
-        self.harmed["frame duplicated"] += is_double
-        for _ in range(1 + is_double):
-            is_late = rng.random() < faults.late
-            self.harmed["frame late"] += is_late
-            longest_s = faults.max_late_s if is_late else faults.max_delay_s
-            arrival = self._clock.now + rng.uniform(faults.min_delay_s, longest_s)
-            if not faults.reorders:
-                link = (sender.server_id, receiver)
-                arrival = self._arrival[link] = max(arrival, self._arrival.get(link, 0.0))
-            self._send(arrival - self._clock.now, sender, receiver, payload)
+        self._send_delayed(sender, receiver, payload)
+        if is_double:
+            self.harmed["frame duplicated"] += 1
+            self._send_delayed(sender, receiver, payload)
+
+    def _send_delayed(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        faults, rng, now = self.faults, self._rng, self._clock.now
+        longest_s = faults.max_delay_s
+        if rng.random() < faults.late:
+            self.harmed["frame late"] += 1
+            longest_s = faults.max_late_s
+        arrival = now + rng.uniform(faults.min_delay_s, longest_s)
+        if not faults.reorders:
+            link = (sender.server_id, receiver)
+            arrival = self._arrival[link] = max(arrival, self._arrival.get(link, 0.0))
+        self._send(arrival - now, sender, receiver, payload)
 
     def _send(self, delay_s: float, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
-        self._clock.callLater(delay_s, self._deliver, self._resets, sender, receiver, payload)
+        self._clock.schedule(delay_s, self._deliver, (self._resets, sender, receiver, payload), {})
 
     def reset(self) -> None:
         """Reset every connection. Messages in transit are lost, and each pair needs a new handshake."""

@@ -91,7 +91,7 @@ class OpenRequests:
             process.idle_since = now
         elif now[0] - process.idle_since[0] > IDLE_TIMERS:
             for request in process.requests.values():
-                since = max(request.asked_at, process.idle_since)
+                since = request.asked_at if request.asked_at > process.idle_since else process.idle_since
                 if now[0] - since[0] > IDLE_TIMERS and now[1] - since[1] > request.patience_s:
                     broken(
                         "a request was still pending after its leadership had ended", server.server_id, *request.words

@@ -26,7 +26,7 @@ class TrueSegments:
         self._useless: set[Snapshot] = set()
 
     def _paths(self) -> list[str]:
-        return [path for path in self._disk.file_names() if path.startswith(_PREFIX)]
+        return self._disk.file_names(_PREFIX)
 
     def _reaches_back_to(self, snapshot: Snapshot) -> bool:
         """Return whether the log has all entries after this snapshot."""
@@ -43,8 +43,9 @@ class TrueSegments:
         """Check that no old data follows the record that was just written. Pitfalls D06."""
         path = self._paths()[-1]
         offset, data = self._disk.last_write(path)
-        behind = self._disk.read_file(path)[offset + len(data) :].strip(b"\0")
-        self._require(not behind, "a segment has data after its last record", path, offset + len(data), len(behind))
+        behind = self._disk.read_file(path)[offset + len(data) :]
+        is_empty = behind == bytes(len(behind))
+        self._require(is_empty, "a segment has data after its last record", path, offset + len(data))
 
     def given_up(self, first_index: int, kept: Sequence[Snapshot]) -> None:
         """

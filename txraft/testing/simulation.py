@@ -166,7 +166,7 @@ def _without_log() -> Iterator[None]:
 def _with_rare_collections() -> Iterator[None]:
     """Let Python look for reference cycles less often. A run makes few, and each search goes through its objects."""
     before = gc.get_threshold()
-    gc.set_threshold(100_000, *before[1:])
+    gc.set_threshold(1_000_000, *before[1:])
     try:
         yield
     finally:
@@ -417,6 +417,8 @@ def run_seed(seed: int, profile: str = ALL) -> Report:
     return run_options(Options.expand(seed, profile))
 
 
+# Also here, so that the first search comes when the simulation is garbage. Otherwise only a full search would free it.
+@_with_rare_collections()
 def run_options(options: Options) -> Report:
     """
     Run a simulation and return its results.

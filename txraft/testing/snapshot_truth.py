@@ -72,8 +72,7 @@ class TrueSnapshots:
         self._record.require(holds, what, self._server_id, *facts)
 
     def _names(self, ending: str) -> list[str]:
-        names = self._disk.file_names()
-        return [name for name in names if name.startswith(DIRECTORY + "/") and name.endswith(ending)]
+        return [name for name in self._disk.file_names(DIRECTORY + "/") if name.endswith(ending)]
 
     def opening(self) -> None:
         """Note leftovers of the previous process, before the store opens."""

@@ -16,7 +16,7 @@ from txraft.errors import NoSpace
 from txraft.storage.writer import IWriter
 
 
-@attrs.frozen
+@attrs.define
 class _Job:
     call: Callable[[], Any]
     done: Deferred[Any]

@@ -71,7 +71,7 @@ class Step:
         self.commit_index = raft.commit_index
         self.membership_index = raft.memberships.current_index
         self.heard_leader = raft.hears_leader()
-        self.has_voted = isinstance(role, PreCandidate | Candidate) and sender in role.votes
+        self.has_voted = isinstance(role, (PreCandidate, Candidate)) and sender in role.votes
         self.progress: ProgressBefore | None = None
         if isinstance(role, Leader) and isinstance(message, AppendEntriesResponse) and message.term == raft.term:
             known = role.progress.get(sender)

@@ -127,7 +127,7 @@ class Coverage:
     @staticmethod
     def _ends_with_zeros(disk: FakeDisk) -> bool:
         """Return whether the last write to the log was zeros. Only cutting off a torn record does that."""
-        path = max(path for path in disk.file_names() if path.startswith("/data/raft.log.0"))
+        path = disk.file_names("/data/raft.log.0")[-1]
         return not any(disk.last_write(path)[1])
 
     def _crashes(self, server: Server) -> None:
@@ -220,7 +220,8 @@ class Watch:
 
     def _on_ready(self, inner: Callable[[], Ready]) -> Ready:
         ready, coverage = inner(), self.coverage
-        coverage.committed_index = max(coverage.committed_index, self.raft.commit_index)
+        if self.raft.commit_index > coverage.committed_index:
+            coverage.committed_index = self.raft.commit_index
         # Skip the frequent case of nothing to do.
         if ready.reads or ready.dropped_reads or self.server.apply_seconds:
             coverage.note(situations.of_ready(self, ready))
