@@ -63,6 +63,41 @@ def test_a_useless_segment_is_found(monkeypatch):
         snapshots_between_writes(cluster, server_id, 6)
 
 
+def test_one_useless_segment_is_found_among_needed_ones(monkeypatch):
+    """S10: here the log keeps just one segment too many."""
+    release_one = WriteAheadLog.release_one
+
+    def release_all_but_one(self: WriteAheadLog, first_index: int) -> bool:
+        return len(self.segments) > 1 and self.segments[1].last_index < first_index and release_one(self, first_index)
+
+    monkeypatch.setattr(WriteAheadLog, "release_one", release_all_but_one)
+    cluster, server_id = alone()
+    with pytest.raises(InvariantBroken, match="a segment was kept although nothing in it is needed"):
+        snapshots_between_writes(cluster, server_id, 6)
+
+
+def test_segments_wait_for_an_older_one_with_replaced_entries():
+    """The seed 27000111 of `calm`. The log must have no gap, so only its oldest segment can be deleted."""
+    cluster = Cluster()
+    cluster.segment_bytes = 1024
+    cluster.start()
+    old = cluster.elect()
+    old_id = old.settings.server_id
+    cluster.network.partition([old_id], [server_id for server_id in cluster.ids if server_id != old_id])
+    old.propose_many([b"lost"] * 50).addErrback(lambda failure: failure.trap(OutcomeUnknown))
+    assert cluster.run_until(lambda: cluster.leader() not in (old, None))
+    cluster.network.heal()
+    cluster.run(1)
+
+    def segments_after_two_snapshots() -> int:
+        snapshots_between_writes(cluster, old_id, 2)
+        return old.status().storage.segments
+
+    # The snapshots end before the last replaced entry, and then after it.
+    waiting = segments_after_two_snapshots()
+    assert segments_after_two_snapshots() < waiting
+
+
 def test_a_log_that_is_compacted_only_in_memory_is_found(monkeypatch):
     """S10."""
     cluster, server_id = alone()

@@ -51,18 +51,21 @@ class TrueSegments:
         """
         Check the segments after the log was compacted up to `first_index`.
 
-        No segment may be left that is covered completely. Pitfalls S10. The entries after the older snapshot must still
-        be there, in case the newer one is damaged. Pitfalls S11.
+        The oldest segment must be the current one, or have an entry that isn't covered. Pitfalls S10. All later
+        segments stay, because the log must have no gap. They may end at lower indexes, if a leader replaced entries.
+
+        The entries after the older snapshot must still be there, in case the newer one is damaged. Pitfalls S11.
         """
         covered_index = kept[-1].meta.last_index if kept else 0
-        for path in self._paths()[:-1]:
-            highest = _highest_index(self._disk.read_file(path))
+        oldest, *later = self._paths()
+        if later:
+            highest = _highest_index(self._disk.read_file(oldest))
             is_of_use = highest >= min(first_index, covered_index + 1)
-            facts = (path, highest, first_index, covered_index)
+            facts = (oldest, highest, first_index, covered_index)
             self._require(is_of_use, "a segment was kept although nothing in it is needed", *facts)
         for snapshot in kept[:KEEP]:
             is_enough = snapshot in self._useless or self._reaches_back_to(snapshot)
-            self._require(is_enough, "entries after the older snapshot were deleted", self._paths()[0], snapshot)
+            self._require(is_enough, "entries after the older snapshot were deleted", oldest, snapshot)
 
 
 def _highest_index(data: bytes) -> int:
