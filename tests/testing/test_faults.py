@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections import Counter
 from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.defer import Deferred, succeed
@@ -13,9 +15,11 @@ from txraft.codec import decode_message, encode_message
 from txraft.core.change import Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.messages import RequestVoteResponse
+from txraft.testing import registers
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
 from txraft.testing.faults import Faults
+from txraft.testing.linearizability import check
 from txraft.testing.open_requests import OpenRequests
 from txraft.testing.registers import RegisterClients
 from txraft.testing.schedule import Action
@@ -312,6 +316,19 @@ def test_a_result_of_another_command_is_found():
     clients.request(_Confused(), "write", "k1")
     with pytest.raises(InvariantBroken, match="the result of another command"):
         clients.check_history()
+
+
+@pytest.mark.parametrize(("value_read", "is_decided"), [(b"30", True), (b"99", False)])
+def test_a_search_that_gave_up_is_repeated_without_the_lost_writes(monkeypatch, value_read, is_decided):
+    """30 writes get no answer, and only the last one is applied. No client wrote 99."""
+    monkeypatch.setattr(registers, "check", partial(check, max_steps=10))
+    node = SimpleNamespace(propose=lambda *_, **__: Deferred(), read=lambda *_, **__: succeed((value_read, 1)))
+    clients = RegisterClients(lambda: 0)
+    for _ in range(30):
+        clients.request(node, "write", "k1")
+    clients.machine("s1").apply(1, [b"write k1 30"], 0)
+    clients.request(node, "read", "k1")
+    assert clients.check_history() is is_decided
 
 
 @pytest.mark.parametrize("number", range(1, 40))

@@ -15,7 +15,7 @@ from txraft.errors import OutcomeUnknown
 from txraft.interfaces import IPreparedRestore, IRestoring, IStateMachine
 from txraft.node import RaftNode
 from txraft.testing.history import Call, HistoryRecorder
-from txraft.testing.linearizability import NotLinearizable, Undecided, check
+from txraft.testing.linearizability import Linearizable, NotLinearizable, Undecided, check
 from txraft.testing.models import Register
 from txraft.testing.workload import Outcomes
 
@@ -144,9 +144,15 @@ class RegisterClients:
         require(not self._mistaken, "answered with the result of another command", *self._mistaken)
         values = [*self._values_written.values()]
         require(len({*values}) == len(values), "a command was executed twice")
-        verdict = check(self._recorder.history(), Register())
+        history = self._recorder.history()
+        verdict = check(history, Register())
+        if isinstance(verdict, Undecided):
+            # An open operation may have had no effect. So an order without some of them explains the whole history.
+            applied = {*values}
+            shorter = [each for each in history if not each.is_open or _value_written(each.argument) in applied]
+            return isinstance(check(shorter, Register()), Linearizable)
         require(not isinstance(verdict, NotLinearizable), "not linearizable", verdict)
-        return not isinstance(verdict, Undecided)
+        return True
 
     def request(self, node: RaftNode, *words: str) -> Deferred[bool]:
         kind, name = words
