@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import pathlib
+import platform
 import re
 import shlex
 import shutil
@@ -40,6 +41,7 @@ def test_simulate_prints_totals_and_adds_them_to_a_ledger(two_seeds, tmp_path, c
     assert "per core-second" in output
     lines = [json.loads(line) for line in ledger.read_text().splitlines()]
     assert [(line["first_seed"], line["seeds"]) for line in lines] == [(0, 2), (2, 1)]
+    assert lines[0]["python"].endswith(platform.python_version())
     totals = ledger_totals(ledger)
     assert (totals.seeds, totals.violations) == (3, 0)
     assert totals.events == sum(line["events"] for line in lines) > 3000

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import multiprocessing
 import pathlib
+import platform
 import signal
 import time
 from collections import Counter
@@ -125,7 +126,13 @@ def add_to_ledger(
 ) -> None:
     """Append the totals and the failed seeds to a file, as one line of JSON. `ledger_totals` adds up the lines."""
     failed = {failure.options.seed: kind_of(failure.why) for failure in failures}
-    record = attrs.asdict(totals) | {"profile": profile, "first_seed": first_seed, "failed_seeds": failed}
+    python = f"{platform.python_implementation()} {platform.python_version()}"
+    record = attrs.asdict(totals) | {
+        "profile": profile,
+        "first_seed": first_seed,
+        "failed_seeds": failed,
+        "python": python,
+    }
     with path.open("a") as file:
         file.write(json.dumps(record, sort_keys=True) + "\n")
 
