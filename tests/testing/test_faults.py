@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import nullcontext
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -15,11 +15,9 @@ from txraft.codec import decode_message, encode_message
 from txraft.core.change import Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.messages import RequestVoteResponse
-from txraft.testing import registers
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
 from txraft.testing.faults import Faults
-from txraft.testing.linearizability import check
 from txraft.testing.open_requests import OpenRequests
 from txraft.testing.registers import RegisterClients
 from txraft.testing.schedule import Action
@@ -318,17 +316,33 @@ def test_a_result_of_another_command_is_found():
         clients.check_history()
 
 
-@pytest.mark.parametrize(("value_read", "is_decided"), [(b"30", True), (b"99", False)])
-def test_a_search_that_gave_up_is_repeated_without_the_lost_writes(monkeypatch, value_read, is_decided):
-    """30 writes get no answer, and only the last one is applied. No client wrote 99."""
-    monkeypatch.setattr(registers, "check", partial(check, max_steps=10))
-    node = SimpleNamespace(propose=lambda *_, **__: Deferred(), read=lambda *_, **__: succeed((value_read, 1)))
+def concurrent_writes_and_a_read(applied: Sequence[int], value_read: bytes) -> RegisterClients:
+    """Return clients that have sent writes of the values 1 to 30 at once, and then a read. Only applied ones return."""
+    pending: list[Deferred] = [Deferred() for _ in range(30)]
+    unsent = iter(pending)
+    node = SimpleNamespace(propose=lambda *_, **__: next(unsent), read=lambda *_, **__: succeed((value_read, 30)))
     clients = RegisterClients(lambda: 0)
-    for _ in range(30):
+    for _ in pending:
         clients.request(node, "write", "k1")
-    clients.machine("s1").apply(1, [b"write k1 30"], 0)
+    results = clients.machine("s1").apply(1, [b"write k1 %d" % value for value in applied], 0)
+    for value, result in zip(applied, results, strict=True):
+        pending[value - 1].callback(result)
     clients.request(node, "read", "k1")
-    assert clients.check_history() is is_decided
+    return clients
+
+
+def test_a_history_with_many_concurrent_writes_is_decided():
+    """A search through all orders would give up, because the first write took effect last."""
+    assert concurrent_writes_and_a_read(range(28, 0, -1), b"1").check_history()
+
+
+def test_an_order_that_is_not_the_logs_also_explains_a_history():
+    assert concurrent_writes_and_a_read([1, 2], b"1").check_history()
+
+
+def test_a_read_of_a_value_that_no_client_wrote_is_found():
+    with pytest.raises(InvariantBroken, match="not linearizable"):
+        concurrent_writes_and_a_read([1, 2], b"99").check_history()
 
 
 @pytest.mark.parametrize("number", range(1, 40))

@@ -14,7 +14,7 @@ from txraft.core.invariants import require
 from txraft.errors import OutcomeUnknown
 from txraft.interfaces import IPreparedRestore, IRestoring, IStateMachine
 from txraft.node import RaftNode
-from txraft.testing.history import Call, HistoryRecorder
+from txraft.testing.history import Call, HistoryRecorder, Operation
 from txraft.testing.linearizability import Linearizable, NotLinearizable, Undecided, check
 from txraft.testing.models import Register
 from txraft.testing.workload import Outcomes
@@ -145,14 +145,12 @@ class RegisterClients:
         values = [*self._values_written.values()]
         require(len({*values}) == len(values), "a command was executed twice")
         history = self._recorder.history()
+        # Any order that explains the history will do. The search through all orders may give up, so it comes second.
+        if isinstance(check(history, _RegisterInLogOrder(history, self._values_written)), Linearizable):
+            return True
         verdict = check(history, Register())
-        if isinstance(verdict, Undecided):
-            # An open operation may have had no effect. So an order without some of them explains the whole history.
-            applied = {*values}
-            shorter = [each for each in history if not each.is_open or _value_written(each.argument) in applied]
-            return isinstance(check(shorter, Register()), Linearizable)
         require(not isinstance(verdict, NotLinearizable), "not linearizable", verdict)
-        return True
+        return not isinstance(verdict, Undecided)
 
     def request(self, node: RaftNode, *words: str) -> Deferred[bool]:
         kind, name = words
@@ -208,6 +206,38 @@ class RegisterClients:
             return False
 
         return outcome.addCallbacks(answered, failed)
+
+
+class _RegisterInLogOrder:
+    """
+    A `Register` that takes only applied commands, and only in the order of the log. So a search has hardly any choice.
+
+    Its state is the register's value, and the number of its last command.
+    """
+
+    _register = Register()
+    initial = (_register.initial, 0)
+
+    def __init__(self, history: Sequence[Operation], values_written: Mapping[int, bytes]) -> None:
+        keys = {_value_written(operation.argument): operation.key for operation in history}
+        last_numbers: dict[bytes | None, int] = {}
+        self._numbers: dict[bytes, tuple[int, int]] = {}
+        """By a command's value: the number of the command before it on the same key, and its own number."""
+        for number, value in sorted(values_written.items()):
+            key = keys.get(value)
+            self._numbers[value] = last_numbers.get(key, 0), number
+            last_numbers[key] = number
+
+    def step(self, state: tuple[bytes, int], operation: Operation) -> tuple[bool, tuple[bytes, int]]:
+        value, last_number = state
+        fits, value = self._register.step(value, operation)
+        if self.only_looks(operation):
+            return fits, state
+        previous_number, number = self._numbers.get(_value_written(operation.argument), (None, 0))
+        return fits and previous_number == last_number, (value, number)
+
+    def only_looks(self, operation: Operation) -> bool:
+        return operation.operation == "read"
 
 
 def _value_written(argument: Any) -> bytes:
