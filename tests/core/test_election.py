@@ -132,6 +132,17 @@ class TestTheNextCampaign:
         tick(server, SETTINGS.max_election_ticks)
         assert server.role.name == "pre-candidate"
 
+    def test_it_waits_for_a_new_timeout_if_a_promised_vote_is_refused_late(self):
+        """E10, seed 27000523 of `partitions`. A slow voter answers all candidates at once, and they would tie again."""
+        server = make_candidate(term=1)
+        flush(server)
+        tick(server, SETTINGS.max_election_ticks + 1)
+        server.step("2", RequestVoteResponse(2, granted=False))
+        tick(server, SETTINGS.min_election_ticks)
+        assert (server.role.name, server.term) == ("follower", 2)
+        tick(server, SETTINGS.max_election_ticks - SETTINGS.min_election_ticks + 1)
+        assert server.role.name == "pre-candidate"
+
     def test_it_does_not_wait_for_a_server_without_a_vote(self):
         """E14. This server has asked 4 whether it leads, since 3 had said so. Nobody asks 4 for a vote."""
         server = make_server(term=1, voters="1,2,3/4")

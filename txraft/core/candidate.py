@@ -147,7 +147,7 @@ class Candidate(_Campaign):
         if self.raft.server_id not in self.votes:
             return
         is_over = self.elapsed_ticks + 1 >= self.timeout_ticks
-        if is_over and self.lets_others_try and self._patience_ticks > 0:
+        if is_over and self._misses_promised_vote and self._patience_ticks > 0:
             # The voters' disks may be slow, too. Asking again would keep others from campaigning.
             self._patience_ticks -= 1
         else:
@@ -156,11 +156,16 @@ class Candidate(_Campaign):
     @property
     def lets_others_try(self) -> bool:
         """
-        Whether a vote that was promised doesn't come.
+        Whether a vote that was promised is missing, or came after the timeout.
 
         The voter's disk may be slow, or its answers may not arrive. The next election could end the same way, and each
-        request for votes keeps the others from campaigning.
+        request for votes keeps the others from campaigning. A slow voter also answers all candidates at once. Without a
+        new random timeout, they would split the vote again.
         """
+        return self._misses_promised_vote or self._patience_ticks < self.raft.settings.stalled_disk_ticks
+
+    @property
+    def _misses_promised_vote(self) -> bool:
         return any(self._promises.get(voter) and voter not in self.votes for voter in self.receivers())
 
     def request(self) -> RequestVote:
