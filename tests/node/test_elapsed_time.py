@@ -6,6 +6,7 @@ import pytest
 
 from txraft.testing.cluster import Cluster
 from txraft.testing.leases import LEASE_MS, LeaseMachine
+from txraft.testing.operators import parse_change
 
 LEASE_S = LEASE_MS / 1000
 LATE_S = 0.05
@@ -35,6 +36,25 @@ def ended(cluster: Cluster) -> list[int]:
 
 def last_indexes(cluster: Cluster) -> set[int]:
     return {node.raft.log.last_index for node in cluster.running()}
+
+
+@pytest.mark.parametrize("kind", ["transfer", "change"])
+def test_a_command_just_before_an_operators_request_gets_the_present_time(kind):
+    """Seed 27000668 of `leases`: the command got the time of the last tick, so its lease ended early."""
+    cluster = with_lease()
+    leader = cluster.elect()
+    other_id = next(server_id for server_id in cluster.ids if server_id != leader.settings.server_id)
+    raft = leader.raft
+    last_ms = raft.elapsed_ms
+    assert cluster.run_until(lambda: raft.elapsed_ms != last_ms)
+    last_ms = raft.elapsed_ms
+    cluster.clock.now += 0.008
+    leader.propose(b"write k w")
+    if kind == "transfer":
+        leader.transfer_leadership(other_id)
+    else:
+        leader.change_membership(parse_change(("-" + other_id,)))
+    assert raft.log.last_elapsed_ms - last_ms == pytest.approx(8, abs=1)
 
 
 def test_a_lease_ends_without_a_client_and_then_nothing_is_written():

@@ -461,7 +461,8 @@ class RaftNode(Service):
 
     def _begin_change(self, raft: Raft) -> None:
         self.arm_flush()
-        # Earlier proposals come first in the log.
+        # Earlier proposals come first in the log. With the time of the last tick, their leases would end early.
+        self._set_time(raft)
         self._append_proposals(raft)
 
     def take_snapshot(self) -> Deferred[Snapshot]:
