@@ -20,7 +20,7 @@ LEFT_OUT = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="also run the tests that are marked `long`, for 60 minutes")
+    parser.addoption("--long", action="store_true", help="also run the tests that are marked `long`, for an hour")
 
 
 def pytest_configure(config: pytest.Config) -> None:

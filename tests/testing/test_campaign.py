@@ -1,8 +1,9 @@
 """
 Run many seeds of every profile. No invariant may be broken, and all situations must be reached.
 
-If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, 320 seeds with 20 %, and 100
-seeds with 61 %. With 600 seeds of every profile, `.ci/run` would take about 90 minutes on 2 cores, its limit.
+If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, and 460 seeds with 10 %. A bug that
+shows this often in two profiles is missed with 1 %. With 600 seeds of every profile, `.ci/run` could exceed its limit
+of 90 minutes on 2 cores.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from txraft.testing.profiles import PROFILES
 from txraft.testing.simulation import Options
 
 MEMBERSHIP_PROFILES = ("removals", "rejoins", "members", "newcomers", "handovers")
-SEEDS = dict.fromkeys(PROFILES, 320) | dict.fromkeys(MEMBERSHIP_PROFILES, 600) | {"calm": 100}
-"""By profile. Membership changes get the most seeds, as they have had the rarest bugs. Calm runs take longest."""
+SEEDS = dict.fromkeys(PROFILES, 460) | dict.fromkeys(MEMBERSHIP_PROFILES, 600)
+"""By profile. Membership changes get the most seeds, as they have had the rarest bugs."""
 
 EVENTS = 18_000_000
 FAULTS = 250_000
