@@ -1,9 +1,9 @@
 """
 Run many seeds of every profile. No invariant may be broken, and all situations must be reached.
 
-If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, and 460 seeds with 10 %. A bug that
-shows this often in two profiles is missed with 1 %. With 600 seeds of every profile, `.ci/run` could exceed its limit
-of 90 minutes on 2 cores.
+If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %, and 460 seeds with 10 %. If two
+profiles each show the bug at that rate, 460 seeds of each miss it with 1 %. With 600 seeds of every profile, `.ci/run`
+could exceed its limit of 90 minutes on 2 cores.
 """
 
 from __future__ import annotations

@@ -317,7 +317,7 @@ def test_a_result_of_another_command_is_found():
 
 
 def concurrent_writes_and_a_read(applied: Sequence[int], value_read: bytes) -> RegisterClients:
-    """Return clients that have sent writes of the values 1 to 30 at once, and then a read. Only applied ones return."""
+    """Return clients that have written 1 to 30 at once, and then read. Only the writes in `applied` get an answer."""
     pending: list[Deferred] = [Deferred() for _ in range(30)]
     unsent = iter(pending)
     node = SimpleNamespace(propose=lambda *_, **__: next(unsent), read=lambda *_, **__: succeed((value_read, 30)))

@@ -156,7 +156,7 @@ class Candidate(_Campaign):
     @property
     def lets_others_try(self) -> bool:
         """
-        Whether a vote that was promised is missing, or came after the timeout.
+        Whether a voter that promised its vote hasn't answered, or answered after the timeout.
 
         The voter's disk may be slow, or its answers may not arrive. The next election could end the same way, and each
         request for votes keeps the others from campaigning. A slow voter also answers all candidates at once. Without a

@@ -461,7 +461,7 @@ class RaftNode(Service):
 
     def _begin_change(self, raft: Raft) -> None:
         self.arm_flush()
-        # Earlier proposals come first in the log. With the time of the last tick, their leases would end early.
+        # Earlier proposals come first in the log. Update the time, or their leases would end up to one tick early.
         self._set_time(raft)
         self._append_proposals(raft)
 

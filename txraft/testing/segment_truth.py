@@ -52,7 +52,8 @@ class TrueSegments:
         Check the segments after the log was compacted up to `first_index`.
 
         The oldest segment must be the current one, or have an entry that isn't covered. Pitfalls S10. All later
-        segments stay, because the log must have no gap. They may end at lower indexes, if a leader replaced entries.
+        segments stay, because the log must have no gap. If a leader replaced entries, a later segment may end at a
+        lower index than the oldest segment.
 
         The entries after the older snapshot must still be there, in case the newer one is damaged. Pitfalls S11.
         """

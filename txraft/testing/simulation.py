@@ -417,7 +417,7 @@ def run_seed(seed: int, profile: str = ALL) -> Report:
     return run_options(Options.expand(seed, profile))
 
 
-# Also here, so that the first search comes when the simulation is garbage. Otherwise only a full search would free it.
+# Collect garbage only when the simulation is unreachable. If it survived a collection, only a full one would free it.
 @_with_rare_collections()
 def run_options(options: Options) -> Report:
     """
