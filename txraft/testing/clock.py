@@ -139,7 +139,7 @@ class ProcessClock:
 
     def when_awake(self, call: Callable[[], object]) -> None:
         """Run a call now, or after a pause. A dead process never runs it."""
-        if self._is_stopped or self._is_busy:
+        if self.is_paused:
             self._held.append(call)
         elif self.is_alive:
             self._on_run()
