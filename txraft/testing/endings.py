@@ -74,7 +74,8 @@ class Endings:
         self._leave_connected(cluster.ids)
         cluster.elect(self._leader_within_s)
         self._require_agreement()
-        # A server that was disconnected for long may campaign once more.
+        self._require_leader_with_room()
+        # A server that was disconnected for long may campaign once more, and a leadership transfer may still end.
         cluster.run(self._election_s)
         self._require_agreement()
         self._require_stable_leader()
@@ -95,6 +96,21 @@ class Endings:
             "the servers did not agree in time",
             limit_s,
         )
+
+    def _require_leader_with_room(self) -> None:
+        """
+        The leader must soon accept commands again. Until then, it may transfer its leadership. Pitfalls D08.
+
+        A full disk or a failed snapshot outlasts the fault, because the server tries again only after a pause.
+        """
+
+        def has_room() -> bool:
+            leader = self._cluster.leader()
+            return leader is not None and leader.raft is not None and leader.raft.has_room
+
+        limit_s = COMMIT_WITHIN * self._election_s
+        has_found = self._cluster.run_until(has_room, limit_s)
+        require(has_found, "the leader did not find room for commands in time", limit_s)
 
     def _require_stable_leader(self) -> None:
         """Without faults, no new election may begin."""
