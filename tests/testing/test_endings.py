@@ -1,4 +1,4 @@
-"""After all faults, only a leader without room may cause an election. Found by seed 28000419 of `full-logs`."""
+"""The ending waits for room before it requires a stable leader. Seed 28000419 of `full-logs` showed the need."""
 
 from __future__ import annotations
 
@@ -9,35 +9,57 @@ from txraft.testing.shrinking import failure_of
 from txraft.testing.simulation import Options
 
 
-def writes(count: int) -> list[str]:
-    """Return the lines for a write every 10 ms, from 0.2 s on."""
-    return [f"{200 + 10 * number} client leader-0 write k{number}" for number in range(count)]
+def writes(count: int, first_ms: int) -> list[str]:
+    """Return schedule lines for `count` writes, one every 10 ms."""
+    return [f"{first_ms + 10 * number} client leader-0 write k{number}" for number in range(count)]
 
 
-def failures(lines: list[str], size: int) -> set[str | None]:
+def failures(lines: list[str], profile: str = "standard", size: int = 3) -> set[str | None]:
     """
-    Run a schedule with an election timeout of at most 0.1 s. Return the failures, with None for a run that passes.
+    Return the failures of ten runs of a schedule. None stands for a run that passes.
 
-    There are ten runs, because the ending restarts a server in half of them.
+    The longest election timeout is 0.1 s. The ending restarts each server with a chance of one half, which hides the
+    case. So there are ten runs.
     """
     schedule = parse_schedule("\n".join(lines))
-    runs = [Options(seed, "standard", size=size, ending="agreement", timing=1, limits=0) for seed in range(10)]
+    runs = [Options(seed, profile, size=size, ending="agreement", timing=1, limits=0) for seed in range(10)]
     return {failure_of(options, schedule) for options in runs}
 
 
+FULL_LEADER = [
+    "0 fill-disk s1 5000",
+    "100 transfer leader-0 s2",
+    *writes(55, first_ms=200),
+    "1100 transfer leader-0 s1",
+    "1800 heal",
+]
+"""
+At 0.7 s, s1 notices that its disk is full. It becomes the leader at 1.1 s, and checks for room at 1.7 s.
+
+The faults end at 1.8 s. At 2.1 s, s1 has led without room for ten election timeouts, so it transfers its leadership.
+Its next check for room is only at 2.7 s.
+"""
+
+
 def test_a_leader_may_transfer_its_leadership_before_it_notices_that_its_disk_has_room() -> None:
-    """
-    At 0.7 s, s1 notices that its disk is full. It becomes the leader at 1.1 s, and checks for room at 1.7 s.
-
-    The faults end at 1.8 s. At 2.1 s, s1 has led without room for ten election timeouts, so it transfers its
-    leadership. Its next check for room is only at 2.7 s.
-    """
-    lines = ["0 fill-disk s1 5000", "100 transfer leader-0 s2", *writes(55), "1100 transfer leader-0 s1", "1800 heal"]
-    assert failures(lines, size=3) == {None}
+    assert failures(FULL_LEADER) == {None}
 
 
-def test_a_leader_that_never_notices_room_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = ["0 fill-disk s1 5000", *writes(200)]
-    assert failures(lines, size=1) == {None}
+def test_a_server_that_never_notices_room_is_found_although_another_one_leads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("txraft.node.disk_room.RETRY_S", 1000.0)
-    assert "InvariantBroken: the leader did not find room for commands in time" in failures(lines, size=1)
+    assert "InvariantBroken: a server did not find room for commands in time" in failures(FULL_LEADER)
+
+
+def test_a_server_at_its_log_limit_may_wait_as_long_as_its_failed_snapshot_took() -> None:
+    """The snapshot fails at 5.1 s, after 3.5 s. So the next attempt is at 8.6 s."""
+    lines = [
+        "1500 disk s1 fast",
+        "1500 slow-snapshots s1 100",
+        "1500 fail-snapshot s1 rename EIO 1",
+        *writes(8, first_ms=1510),
+        "1600 pause s1",
+        "5000 resume s1",
+        *writes(50, first_ms=5010),
+        "5600 heal",
+    ]
+    assert failures(lines, "full-logs", size=1) == {None}

@@ -13,6 +13,7 @@ from txraft.core.raft import Raft
 from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
 from txraft.node.node import MEET_FOUNDERS_S
+from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.testing.arrivals import Arrivals
 from txraft.testing.cluster import Cluster
 from txraft.testing.schedule import DISKS, NETWORKS
@@ -74,8 +75,8 @@ class Endings:
         self._leave_connected(cluster.ids)
         cluster.elect(self._leader_within_s)
         self._require_agreement()
-        self._require_leader_with_room()
-        # A server that was disconnected for long may campaign once more, and a leadership transfer may still end.
+        self._require_room()
+        # A server that was disconnected for long may campaign once more. A leadership transfer may be in progress.
         cluster.run(self._election_s)
         self._require_agreement()
         self._require_stable_leader()
@@ -97,20 +98,20 @@ class Endings:
             limit_s,
         )
 
-    def _require_leader_with_room(self) -> None:
+    def _require_room(self) -> None:
         """
-        The leader must soon accept commands again. Until then, it may transfer its leadership. Pitfalls D08.
+        Every member must find room for commands again. Until then, a leader may transfer its leadership. Pitfalls D08.
 
-        A full disk or a failed snapshot outlasts the fault, because the server tries again only after a pause.
+        A server may still lack room after the fault has ended. It checks a full disk, or repeats a failed snapshot,
+        only after a pause.
         """
 
-        def has_room() -> bool:
-            leader = self._cluster.leader()
-            return leader is not None and leader.raft is not None and leader.raft.has_room
+        def without_room() -> list[str]:
+            return [server_id for server_id, raft in self._members().items() if not raft.has_room]
 
-        limit_s = COMMIT_WITHIN * self._election_s
-        has_found = self._cluster.run_until(has_room, limit_s)
-        require(has_found, "the leader did not find room for commands in time", limit_s)
+        limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
+        has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not without_room(), limit_s)
+        require(has_room, "a server did not find room for commands in time", limit_s, without_room())
 
     def _require_stable_leader(self) -> None:
         """Without faults, no new election may begin."""
