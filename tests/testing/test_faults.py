@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections import Counter
 from collections.abc import Sequence
@@ -343,6 +344,20 @@ def test_an_order_that_is_not_the_logs_also_explains_a_history():
 def test_a_read_of_a_value_that_no_client_wrote_is_found():
     with pytest.raises(InvariantBroken, match="not linearizable"):
         concurrent_writes_and_a_read([1, 2], b"99").check_history()
+
+
+def test_a_stale_read_is_found():
+    clients = RegisterClients(itertools.count().__next__)
+    machine, indexes = clients.machine("s1"), itertools.count(1)
+    node = SimpleNamespace(
+        propose=lambda command, **_: succeed(machine.apply(next(indexes), [command], 0)[0]),
+        read=lambda *_, **__: succeed((b"1", 2)),
+    )
+    clients.request(node, "write", "k1")
+    clients.request(node, "write", "k1")
+    clients.request(node, "read", "k1")
+    with pytest.raises(InvariantBroken, match="not linearizable"):
+        clients.check_history()
 
 
 @pytest.mark.parametrize("number", range(1, 40))
