@@ -260,7 +260,7 @@ class FollowerTests(SynchronousTestCase):
         cluster.start()
         leader = cluster.elect()
         node = cluster.node(next(server_id for server_id in cluster.ids if server_id != leader.settings.server_id))
-        node.snapshots._taker.is_due = lambda *_: False  # type: ignore[method-assign]
+        node.snapshots.taker.is_due = lambda *_: False  # type: ignore[method-assign]
         raft = node.raft
         assert raft is not None
         while not raft.holds_entries or raft.commit_index < raft.log.durable_index + 8:

@@ -71,6 +71,20 @@ def test_a_needless_restart_of_a_transfer_is_found(monkeypatch):
         receive(cluster, store, offer)
 
 
+def test_a_transfer_may_restart_after_a_failed_sync_although_its_file_is_still_there():
+    """Found by seed 30000474 of `full-logs`."""
+    cluster, offer, store = offered()
+    first = receive(cluster, store, offer)
+    first.append(0, bytes(offer.size))
+    for call in ("fsync", "unlink"):
+        store._disk.fail(call, under=SNAPSHOTS)
+    outcome: list[Any] = []
+    first.commit().addBoth(outcome.append)
+    assert cluster.run_until(lambda: bool(outcome))
+    assert part(offer) in store._disk.file_names()
+    assert receive(cluster, store, offer).offset == 0
+
+
 def test_data_for_a_replaced_snapshot_is_found():
     cluster, offer, store = offered()
     first = receive(cluster, store, offer)

@@ -121,10 +121,13 @@ class SnapshotTaker:
         is_small = log_bytes < self._settings.snapshot_log_bytes or log_bytes < self._due_bytes()
         if is_small and not is_missing:
             return False
+        return not self.is_pausing(is_urgent=log_bytes >= self.limit_bytes())
+
+    def is_pausing(self, is_urgent: bool) -> bool:
+        """Whether the next snapshot must wait, because the last one failed. `is_urgent`: the log is at its limit."""
         if self._retry_at is None:
-            return True
-        is_urgent = log_bytes >= self.limit_bytes()
-        return self._clock.seconds() >= (self._urgent_retry_at if is_urgent else self._retry_at)
+            return False
+        return self._clock.seconds() < (self._urgent_retry_at if is_urgent else self._retry_at)
 
     def limit_bytes(self) -> int:
         """Return how large the log after the newest snapshot may become. At that size commands are refused."""

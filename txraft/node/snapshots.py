@@ -114,7 +114,7 @@ class SnapshotKeeper:
         self._clock = clock
         self._sender = SnapshotSender(self._store, transport, clock, self._take_in_time)
         self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install)
-        self._taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
+        self.taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()
         self._restore_stall_s: float | None = None
@@ -179,7 +179,7 @@ class SnapshotKeeper:
         self._sender.stop()
         self.receiver.stop()
         self._end_waiters(lambda waiter: True, SnapshotRefused("this server is stopping"))
-        return self._taker.stop()
+        return self.taker.stop()
 
     # -- this server's own
 
@@ -195,7 +195,7 @@ class SnapshotKeeper:
         if not raft.is_restored:
             # The machine is still empty. It doesn't have the state of `applied_index`.
             return fail(SnapshotRefused("this server has not restored its own state yet"))
-        return self._taker.take().addCallback(self._taken)
+        return self.taker.take().addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
         self._node.arm_flush()
@@ -212,9 +212,9 @@ class SnapshotKeeper:
         log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
         # Somebody has deleted the newest snapshot, or the disk has damaged it. The older one doesn't reach to our log.
         is_missing = newest_index < raft.log.base_index
-        if raft.is_restored and self._taker.is_due(log_bytes, is_missing):
+        if raft.is_restored and self.taker.is_due(log_bytes, is_missing):
             self._take_in_time()
-        self.limit.note(raft, newest_index, self._taker.limit_bytes())
+        self.limit.note(raft, newest_index, self.taker.limit_bytes())
 
     def _take_in_time(self) -> None:
         # The log and the status say why an attempt failed.
@@ -338,7 +338,7 @@ class SnapshotKeeper:
             age_s=max(0, raft.time_ms - newest.meta.time_ms) / 1000 if raft is not None and newest else None,
             log_bytes=self.limit.bytes,
             log_limit_bytes=self.limit.limit_bytes,
-            taking=self._taker.status(),
+            taking=self.taker.status(),
             sent=self._sender.sent_count,
             received=self.receiver.received_count,
             failure=self.receiver.failure,

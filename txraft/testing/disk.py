@@ -221,6 +221,10 @@ class FakeDisk:
         node = self._durable_names.get(path)
         return bytes(node.durable) if isinstance(node, File) else None
 
+    def has_failed_sync(self, path: str) -> bool:
+        """Return whether a sync of this file has failed since the last power failure."""
+        return self._file(path).has_failed_sync
+
     def last_write(self, path: str) -> tuple[int, bytes]:
         """Return the offset and the data of the last write to a file."""
         return self._file(path).last_write

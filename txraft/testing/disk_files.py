@@ -16,6 +16,7 @@ class File:
         self.dirty: set[int] = set()
         # Sectors of a failed sync. The kernel marks them as clean, so later syncs don't write them. Pitfalls D01.
         self.lost: set[int] = set()
+        self.has_failed_sync = False
         self.last_write = (0, b"")
 
     def __deepcopy__(self, memo: dict[int, object]) -> File:
@@ -23,7 +24,7 @@ class File:
         other = File()
         other.cached, other.durable = self.cached[:], self.durable[:]
         other.dirty, other.lost = set(self.dirty), set(self.lost)
-        other.last_write = self.last_write
+        other.last_write, other.has_failed_sync = self.last_write, self.has_failed_sync
         return other
 
     def write(self, offset: int, data: bytes) -> None:
@@ -41,6 +42,7 @@ class File:
         self.dirty.clear()
 
     def fail_sync(self) -> None:
+        self.has_failed_sync = True
         self.lost |= self.dirty
         self.dirty.clear()
 
@@ -57,6 +59,7 @@ class File:
         self.cached = bytearray(self.durable)
         self.dirty.clear()
         self.lost.clear()
+        self.has_failed_sync = False
 
 
 class Directory:

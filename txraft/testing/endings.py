@@ -103,11 +103,15 @@ class Endings:
         Every member must find room for commands again. Until then, a leader may transfer its leadership. Pitfalls D08.
 
         A server may still lack room after the fault has ended. It checks a full disk, or repeats a failed snapshot,
-        only after a pause.
+        only after a pause. That pause must end even if the server has room now, because its log may reach its limit.
         """
 
         def without_room() -> list[str]:
-            return [server_id for server_id, raft in self._members().items() if not raft.has_room]
+            return [
+                server_id
+                for server_id, raft in self._members().items()
+                if not raft.has_room or self._cluster.node(server_id).snapshots.taker.is_pausing(is_urgent=True)
+            ]
 
         limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
         has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not without_room(), limit_s)

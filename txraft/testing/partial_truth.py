@@ -31,7 +31,7 @@ class Receptions:
 
     def watch(self, received: Deferred[IPartialSnapshot], offer: Snapshot) -> Deferred[IPartialSnapshot]:
         """Check the result of a store's `receive`. Call this before the store has done anything."""
-        here = 0 if self._under_way else self._size_of(offer)
+        here = 0 if self._under_way else self._usable_bytes(offer)
 
         def checked(partial: Any) -> TruePartial:
             added = self._record.received.get((self._server_id, offer), 0)
@@ -47,11 +47,14 @@ class Receptions:
 
         return self.removing(received).addCallback(checked)
 
-    def _size_of(self, offer: Snapshot) -> int:
+    def _usable_bytes(self, offer: Snapshot) -> int:
+        """Return how many bytes of a snapshot are here. After a failed sync, none can be trusted. Pitfalls D02."""
         meta = offer.meta
         name = f"{meta.last_index:020d}-{meta.last_term:020d}-{offer.size}-{offer.digest.hex()}.part"
         path = f"{self._directory}/{name}"
-        return len(self._disk.read_file(path)) if path in self._disk.file_names() else 0
+        if path not in self._disk.file_names() or self._disk.has_failed_sync(path):
+            return 0
+        return len(self._disk.read_file(path))
 
     def removing(self, done: Deferred[Any]) -> Deferred[Any]:
         """Note that received data may be removed until `done` fires."""
