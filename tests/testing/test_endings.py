@@ -1,12 +1,14 @@
-"""The ending waits for room before it requires a stable leader. Seed 28000419 of `full-logs` showed the need."""
+"""The endings wait for the effects of faults to end. They still fail if a server never recovers."""
 
 from __future__ import annotations
 
 import pytest
 
+from txraft.core.errors import InvariantBroken
 from txraft.testing.schedule import parse_schedule
 from txraft.testing.shrinking import failure_of
-from txraft.testing.simulation import Options
+from txraft.testing.simulation import Options, Simulation
+from txraft.testing.transfers import CHUNK_BYTES
 
 
 def writes(count: int, first_ms: int) -> list[str]:
@@ -34,6 +36,8 @@ FULL_LEADER = [
     "1800 heal",
 ]
 """
+Seed 28000419 of `full-logs`, in short.
+
 At 0.7 s, s1 notices that its disk is full. It becomes the leader at 1.1 s, and checks for room at 1.7 s.
 
 The faults end at 1.8 s. At 2.1 s, s1 has led without room for ten election timeouts, so it transfers its leadership.
@@ -63,3 +67,53 @@ def test_a_server_at_its_log_limit_may_wait_as_long_as_its_failed_snapshot_took(
         "5600 heal",
     ]
     assert failures(lines, "full-logs", size=1) == {None}
+
+
+def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room() -> None:
+    """Seed 30000494 of `full-logs`, in short. The log reached its limit later, while the server still paused."""
+    simulation = Simulation(Options(0, "standard", size=1, ending="agreement", timing=1, limits=0), [])
+    cluster = simulation.cluster
+    cluster.start()
+    leader = cluster.elect()
+    simulation.faults.do_fail_snapshot("s1", "rename", "EIO", "1")
+    leader.take_snapshot().addErrback(lambda _: None)
+    assert cluster.run_until(lambda: leader.snapshots.taker.is_pausing(is_urgent=True))
+    simulation._endings._require_room()
+    assert not leader.snapshots.taker.is_pausing(is_urgent=True)
+
+
+def wait_for_a_slow_leader(deadlines: float) -> None:
+    """
+    Seed 30000352 of `calm`, in short. s2 and s3 are healthy, but s2 follows s1, which has a slow disk.
+
+    s1 has no link to s3. So it can commit only after s2 has received its snapshot.
+
+    :param deadlines: how long the snapshot takes, as a multiple of the check's deadline.
+    """
+    simulation = Simulation(Options(0, "standard", size=3, ending="liveness", timing=2, limits=1), [])
+    cluster, endings, majority = simulation.cluster, simulation._endings, ["s2", "s3"]
+    cluster.start()
+    cluster.elect().transfer_leadership("s1")
+    cluster.run(1)
+    leader = cluster.node("s1")
+    cluster.crash("s2", keep="all")
+    cluster.run(30)
+    for _ in range(600):
+        simulation.workload.request(leader, "write", "k1")
+        cluster.run(0.01)
+    cluster.network.partition(["s1"], ["s3"])
+    simulation.workload.request(leader, "write", "k1")
+    cluster.servers["s1"].disk_seconds = lambda: 2.0
+    cluster.start("s2")
+    chunks = leader.snapshots._store.kept()[0].size / CHUNK_BYTES
+    cluster.run(0.1)
+    endings._require_of(majority, lambda: endings._leads(majority), "no leader", 2.0 * chunks / deadlines)
+
+
+def test_a_slow_leader_outside_the_majority_gets_more_time_while_its_snapshot_makes_progress() -> None:
+    wait_for_a_slow_leader(deadlines=1.5)
+
+
+def test_a_slow_leader_does_not_get_unlimited_time() -> None:
+    with pytest.raises(InvariantBroken, match="no leader"):
+        wait_for_a_slow_leader(deadlines=4)

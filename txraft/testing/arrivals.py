@@ -15,7 +15,7 @@ ADDED_WITHIN = snapshot.MAX_RESTORE_TIMEOUTS + 6 * MAX_IDLE_TIMEOUTS
 """In longest election timeouts. An earlier change may have to fail first, because its snapshot makes no progress."""
 
 SLOW_SNAPSHOTS = 3
-"""How often a server may wait for so long, because the earlier change adds one whose disk is slow."""
+"""How many times a check waits for its deadline while a snapshot makes progress, because a disk is slow."""
 
 ASK_AGAIN_S = 0.05
 
@@ -48,22 +48,18 @@ class Arrivals:
         make_well(newcomer)
         self._ask_in(newcomer)
         limit_s = ADDED_WITHIN * self._election_s
+        others = [server_id for server_id in cluster.ids if server_id != newcomer]
         for _ in range(SLOW_SNAPSHOTS):
-            before = self._received_by_others(newcomer)
+            before = cluster.record.received_bytes(others)
             has_come = cluster.run_until(lambda: self._is_in(newcomer), limit_s)
             # A leader outside the majority may have no link to the new server.
             leader = self._leader()
             has_link = leader is not None and leader.server_id in majority
             if has_come or not has_link or not cluster.is_quorum([*majority, newcomer]):
                 return
-            if self._received_by_others(newcomer) == before:
+            if cluster.record.received_bytes(others) == before:
                 break
         require(False, "a new server was not added in time", limit_s, newcomer, majority)
-
-    def _received_by_others(self, newcomer: str) -> int:
-        """Return how many bytes of snapshots the other servers have received so far."""
-        received = self._cluster.record.received
-        return sum(count for (server_id, _), count in received.items() if server_id != newcomer)
 
     def _leader(self) -> Raft | None:
         leader = self._cluster.leader()

@@ -14,7 +14,7 @@ from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
 from txraft.node.node import MEET_FOUNDERS_S
 from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
-from txraft.testing.arrivals import Arrivals
+from txraft.testing.arrivals import SLOW_SNAPSHOTS, Arrivals
 from txraft.testing.cluster import Cluster
 from txraft.testing.schedule import DISKS, NETWORKS
 from txraft.testing.server import Server
@@ -298,8 +298,17 @@ class Endings:
         `holds()` must become true in time, if these servers are still a quorum then.
 
         They may not be, because an earlier request to change the membership can take effect only now.
+
+        A leader outside the majority gets more time while one of these servers receives its snapshot. That leader may
+        have a slow disk, and only a stalled disk makes it step down.
         """
-        is_true = self._cluster.run_until(holds, limit_s)
+        for _ in range(SLOW_SNAPSHOTS):
+            before = self._cluster.record.received_bytes(majority)
+            is_true = self._cluster.run_until(holds, limit_s)
+            leader = self._cluster.leader()
+            is_led_from_outside = leader is not None and leader.settings.server_id not in majority
+            if is_true or not is_led_from_outside or self._cluster.record.received_bytes(majority) == before:
+                break
         intact = [server_id for server_id in majority if not self._has_lost_its_log(server_id)]
         require(is_true or not self._cluster.is_quorum(intact), otherwise, limit_s, majority)
 

@@ -80,6 +80,10 @@ class Record:
         digest = _digest(chunks)
         return self._states.setdefault(position, digest) == digest
 
+    def received_bytes(self, server_ids: Sequence[str]) -> int:
+        """Return how many bytes of snapshots these servers have received. Repeated bytes count once."""
+        return sum(count for (server_id, _), count in self.received.items() if server_id in server_ids)
+
     def require(self, holds: bool, what: str, *facts: object) -> None:
         """
         End the run if a check fails.
