@@ -82,16 +82,17 @@ def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room(
     assert not leader.snapshots.taker.is_pausing(is_urgent=True)
 
 
-def wait_for_a_slow_leader(deadlines: float) -> None:
+def wait_for_a_slow_leader(deadlines: float, majority: tuple[str, ...] = ("s2", "s3")) -> None:
     """
     Seed 30000352 of `calm`, in short. s2 and s3 are healthy, but s2 follows s1, which has a slow disk.
 
     s1 has no link to s3. So it can commit only after s2 has received its snapshot.
 
     :param deadlines: how long the snapshot takes, as a multiple of the check's deadline.
+    :param majority: the servers that the check takes for healthy.
     """
     simulation = Simulation(Options(0, "standard", size=3, ending="liveness", timing=2, limits=1), [])
-    cluster, endings, majority = simulation.cluster, simulation._endings, ["s2", "s3"]
+    cluster, endings = simulation.cluster, simulation._endings
     cluster.start()
     cluster.elect().transfer_leadership("s1")
     cluster.run(1)
@@ -107,7 +108,7 @@ def wait_for_a_slow_leader(deadlines: float) -> None:
     cluster.start("s2")
     chunks = leader.snapshots._store.kept()[0].size / CHUNK_BYTES
     cluster.run(0.1)
-    endings._require_of(majority, lambda: endings._leads(majority), "no leader", 2.0 * chunks / deadlines)
+    endings._require_of([*majority], lambda: endings._leads(["s2", "s3"]), "no leader", 2.0 * chunks / deadlines)
 
 
 def test_a_slow_leader_outside_the_majority_gets_more_time_while_its_snapshot_makes_progress() -> None:
@@ -117,3 +118,19 @@ def test_a_slow_leader_outside_the_majority_gets_more_time_while_its_snapshot_ma
 def test_a_slow_leader_does_not_get_unlimited_time() -> None:
     with pytest.raises(InvariantBroken, match="no leader"):
         wait_for_a_slow_leader(deadlines=4)
+
+
+def test_a_leader_in_the_majority_gets_no_more_time() -> None:
+    with pytest.raises(InvariantBroken, match="no leader"):
+        wait_for_a_slow_leader(deadlines=1.5, majority=("s1", "s2"))
+
+
+def test_a_leader_gets_no_more_time_without_a_snapshot_in_progress() -> None:
+    simulation = Simulation(Options(0, "standard", size=3, ending="liveness", timing=1, limits=0), [])
+    cluster = simulation.cluster
+    cluster.start()
+    leader_id = cluster.elect().settings.server_id
+    majority = [server_id for server_id in cluster.ids if server_id != leader_id]
+    late = cluster.clock.now + 1.5
+    with pytest.raises(InvariantBroken, match="too late"):
+        simulation._endings._require_of(majority, lambda: cluster.clock.now >= late, "too late", 1.0)

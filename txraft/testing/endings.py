@@ -106,7 +106,7 @@ class Endings:
         only after a pause. That pause must end even if the server has room now, because its log may reach its limit.
         """
 
-        def without_room() -> list[str]:
+        def unready() -> list[str]:
             return [
                 server_id
                 for server_id, raft in self._members().items()
@@ -114,8 +114,8 @@ class Endings:
             ]
 
         limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
-        has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not without_room(), limit_s)
-        require(has_room, "a server did not find room for commands in time", limit_s, without_room())
+        has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
+        require(has_room, "a server did not find room for commands in time", limit_s, unready())
 
     def _require_stable_leader(self) -> None:
         """Without faults, no new election may begin."""
