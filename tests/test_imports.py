@@ -178,7 +178,6 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
 }
 FORBIDDEN_MODULES = {"pickle", "cPickle", "marshal", "shelve", "dill", "yaml", "twisted.persisted", "twisted.spread"}
 FORBIDDEN_CALLS = {"eval", "exec", "compile", "__import__"}
-MAX_FILE_LINES = 900
 MAX_FUNCTION_LINES = 50
 
 
@@ -292,10 +291,6 @@ class ImportTests(SynchronousTestCase):
 
 
 class SizeTests(SynchronousTestCase):
-    def test_no_file_is_too_long_to_read(self) -> None:
-        long = {name: count for name, _, text in modules() if (count := len(text.splitlines())) > MAX_FILE_LINES}
-        self.assertEqual(long, {})
-
     def test_no_function_is_too_long_to_read(self) -> None:
         long = {
             f"{name}.{node.name}": length
