@@ -2,6 +2,7 @@
 A replicated key-value store for Redis clients and telnet.
 
 - `machine`: the state machine, its commands as bytes, and its snapshots.
+- `versions`: what began with which version of the machine.
 - `values`: what a key can hold, and the types of results.
 - `calls`: commands that the machine knows by name. They are in `strings`, `hashes`, `sets` and `sorted_sets`.
 - `decimals`: sums of decimal numbers.

@@ -68,6 +68,7 @@ class Call:
     function: Callable[[Keyspace, Sequence[bytes]], object]
     keys: tuple[int, int, int] = (1, 1, 1)
     given: Given = Given.NOTHING
+    since: int = 2
 
     def accepts(self, arguments: Sequence[bytes]) -> bool:
         """Return whether `arguments`, which include what is `given`, have a valid number."""

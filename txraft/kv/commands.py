@@ -70,6 +70,7 @@ from txraft.kv.values import (
     printable,
     wrong_arity,
 )
+from txraft.kv.versions import VERSION
 
 _MAX_COUNT = 2**32 - 1
 
@@ -100,7 +101,8 @@ class Command:
     `arity` is the number of arguments, including the name. As in Redis, -3 means 3 or more. `keys` says which arguments
     are keys, as (first, last, step), like the answer to COMMAND. For a local command, `handler(session, arguments)`
     returns the result. For others, `handler(limits, arguments)` returns the bytes for the state machine, or raises
-    `WrongRequest`. `arguments` always include the name. `counts` has the valid numbers of arguments.
+    `WrongRequest`. `arguments` always include the name. `counts` has the valid numbers of arguments. `since`
+    is the first version of the machine in which scripts know the command.
     """
 
     name: str
@@ -108,6 +110,7 @@ class Command:
     kind: Kind
     handler: Callable[[Any, Arguments], Any]
     keys: tuple[int, int, int] = (0, 0, 0)
+    since: int = 2
     counts: range = attrs.field(init=False)
 
     @counts.default
@@ -115,9 +118,10 @@ class Command:
         return counts_of(self.arity, MAX_ARGUMENTS)
 
 
-def find_command(name: bytes) -> Command | None:
-    """Return the command with this name, or None. Upper and lower case are the same."""
-    return COMMANDS.get(name) or COMMANDS.get(name.upper())
+def find_command(name: bytes, version: int = VERSION) -> Command | None:
+    """Return the command with this name, or None if that version lacks it. Upper and lower case are the same."""
+    command = COMMANDS.get(name) or COMMANDS.get(name.upper())
+    return command if command is not None and command.since <= version else None
 
 
 def wrong_count(session: Session, command: Command, count: int) -> Refused:
@@ -347,7 +351,7 @@ def _command_of(call: Call) -> Command:
                 given += b" %b%b" % (b"w" if limits.user.may_write else b"r", limits.user.prefix.hex().encode())
         return pack_fields(op, [name, given, *arguments[1:]])
 
-    return Command(call.name, call.arity, kind, encode, call.keys)
+    return Command(call.name, call.arity, kind, encode, call.keys, call.since)
 
 
 def _command(session: Session, arguments: Arguments) -> object:

@@ -54,7 +54,7 @@ from txraft.kv.calls import Access, Call, CallRefused, Steps
 from txraft.kv.deadlines import TELL_MS, Deadlines
 from txraft.kv.fields import CorruptCommand, pack_fields, unpack_fields
 from txraft.kv.glob import glob_matcher
-from txraft.kv.snapshots import VERSION, Restoring, check_version, chunks_of, parts_of_scripts, parts_of_times
+from txraft.kv.snapshots import Restoring, chunks_of, parts_of_scripts, parts_of_times
 from txraft.kv.values import (
     MAX_INTEGER,
     MAX_WATCHED,
@@ -71,6 +71,7 @@ from txraft.kv.values import (
     parse_integer,
     type_name,
 )
+from txraft.kv.versions import VERSION, check_version
 
 CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run the same version of txraft")
 
@@ -101,6 +102,8 @@ class Op(IntEnum):
 
 LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
 """Servers with version 1 of the machine skip later commands. So all do until version 2 is in force, see `upgrade`."""
+
+_LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: max(Op)}
 
 
 class SetFlag(IntFlag):
@@ -329,7 +332,6 @@ class KeyValueMachine(Keyspace):
     def __init__(self) -> None:
         super().__init__()
         self.applied_index = 0
-        self._version = 0
         # The commands of the version in force.
         self._appliers: dict[int, Callable[[KeyValueMachine, bytes], object]] = {}
         self._use_version(1)
@@ -358,12 +360,12 @@ class KeyValueMachine(Keyspace):
     @property
     def version_in_force(self) -> int:
         """See `IVersionedMachine`. Logs of earlier txraft have commands of version 1, and no upgrade."""
-        return self._version if self.applied_index else 0
+        return self.version if self.applied_index else 0
 
     @property
     def upgrade(self) -> bytes | None:
         """See `IVersionedMachine`."""
-        return None if self._version == VERSION else bytes([Op.UPGRADE, VERSION])
+        return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
 
     def _upgrade(self, command: bytes) -> object:
         """
@@ -372,15 +374,15 @@ class KeyValueMachine(Keyspace):
         :raises WrongVersion: this server doesn't know that version.
         """
         check_version(command[1])
-        self._use_version(max(self._version, command[1]))
+        self._use_version(max(self.version, command[1]))
         return True
 
     def _use_version(self, version: int) -> None:
         """Carry out the commands of this version, and skip later ones, as servers that don't know them do."""
-        self._version = version
+        self.version = version
         # `apply` is using this dict.
         self._appliers.clear()
-        last = LAST_OP_OF_VERSION_1 if version == 1 else max(Op)
+        last = _LAST_OPS[version]
         self._appliers.update((op, apply) for op, apply in self._COMMANDS.items() if op <= last or op == Op.UPGRADE)
 
     @property
@@ -396,7 +398,7 @@ class KeyValueMachine(Keyspace):
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`. Version 1 doesn't know the time, and its snapshots don't have it."""
-        if self._version == 1:
+        if self.version == 1:
             return
         self._clock.tell(time_ms, elapsed_ms)
         for key in self._deadlines.take_ended(self._clock.now_ms) if self._deadlines else ():
@@ -551,6 +553,8 @@ class KeyValueMachine(Keyspace):
         call, arguments = _CALLS[fields[0]], fields[1:]
         if call.access is not access or not call.accepts(arguments):
             return CORRUPT
+        if access is Access.WRITE and call.since > self.version:
+            return CORRUPT
         try:
             return call.function(self, arguments)
         except CallRefused as error:
@@ -600,7 +604,7 @@ class KeyValueMachine(Keyspace):
         try:
             if request[0] in _NOT_IN_OTHERS[is_command]:
                 return CORRUPT
-            result = (self._COMMANDS if is_command else self._QUERIES)[request[0]](self, request)
+            result = (self._appliers if is_command else self._QUERIES)[request[0]](self, request)
             return finish(result) if isinstance(result, GeneratorType) else result
         except WrongType:
             return WRONG_TYPE
@@ -730,7 +734,7 @@ class KeyValueMachine(Keyspace):
     def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
         times = parts_of_times(attrs.evolve(self._clock), self._deadlines.pairs())
         others = chain(times, parts_of_scripts(list(self.scripts.values())))
-        return chunks_of(self._version, self.applied_index, state, watched, others)
+        return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:
         """See `IStateMachine`."""

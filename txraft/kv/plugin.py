@@ -29,8 +29,8 @@ from txraft.kv.machine import (
     pack_set_with,
     pack_transaction,
 )
-from txraft.kv.snapshots import VERSION
 from txraft.kv.values import MAX_INTEGER
+from txraft.kv.versions import VERSION
 
 if TYPE_CHECKING:
     from txraft.kv.options import KeyValueOptions

@@ -627,18 +627,18 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         else:
             request = command.handler(self._limits, arguments)
             if request[0] > LAST_OP_OF_VERSION_1 and command.kind is Kind.WRITE:
-                self._check_versions()
+                self._check_versions(command.since)
             self._add(command.kind, session.formats, request)
 
-    def _check_versions(self) -> None:
+    def _check_versions(self, needed: int = 2) -> None:
         """
-        Check that all servers know the newer commands.
+        Check that all servers know the commands of this version of the state machine.
 
-        :raises WrongRequest: the new version of the state machine isn't in force yet.
+        :raises WrongRequest: that version isn't active yet.
         """
         machine = self._session.context.machine
         # A new cluster puts it in force before the first command.
-        if machine.version_in_force and machine.upgrade:
+        if 0 < machine.version_in_force < needed:
             outdated = self._node.upgrades.outdated()
             advice = f"upgrade {', '.join(outdated)}" if outdated else "try again soon"
             text = f"ERR not supported until all servers run this version of txraft; {advice}"

@@ -17,15 +17,11 @@ from typing import Any
 import attrs
 from zope.interface import implementer
 
-from txraft.errors import WrongVersion
 from txraft.interfaces import IRestoring
 from txraft.kv.deadlines import Clock, Deadlines
 from txraft.kv.fields import pack_fields, unpack_fields
 from txraft.kv.values import Collection, Container, Hash, PlainSet, SortedSet
-
-VERSION = 2
-"""The version of the state machine."""
-
+from txraft.kv.versions import check_version
 
 _MAGIC = re.compile(rb"txraft kv (\d)\n")  # with the version in force
 _SNAPSHOT_HEAD = Struct(">QQ")  # last applied index, number of pairs
@@ -84,15 +80,6 @@ def _packed(kind: _Part, items: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
             fields, size = [], 0
     if fields:
         yield pack_fields(kind, fields)
-
-
-def check_version(version: int) -> None:
-    """:raises WrongVersion: this server doesn't know that version."""
-    if version > VERSION:
-        raise WrongVersion(
-            f"the cluster uses version {version} of the key-value store, and this server has version {VERSION}. "
-            "Install the version of txraft that the other servers have"
-        )
 
 
 def parts_of_times(clock: Clock, deadlines: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:

@@ -227,12 +227,14 @@ class Keyspace:
     **Events.** Each change has the name that Redis gives it in its keyspace notifications, such as `hset`. Some changes
     have none.
 
+    :ivar version: the version whose rules apply at this point of the log, see `txraft.kv.versions`.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
     :ivar now_ms: in a command, the time of its entry, see `Clock`. In a query, the server's own clock may be ahead.
     :ivar notify: called with the event and the key of each change. None if nobody wants to know.
     """
 
     def __init__(self) -> None:
+        self.version = 1
         self._state: dict[bytes, Any] = {}
         self._watched: OrderedDict[bytes, int] = OrderedDict()
         self._images = 0

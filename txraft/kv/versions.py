@@ -1,0 +1,29 @@
+"""
+The versions of the key-value machine.
+
+Servers replay old logs, and a cluster is upgraded server by server. So what an entry does must never change. A new
+command, limit or result begins with a new version. One entry, `Op.UPGRADE`, activates it when all members have it.
+Earlier entries keep the earlier rules: code that differs asks `Keyspace.version`.
+
+| version | txraft | what began with it |
+|---|---|---|
+| 1 | 0.1 | strings |
+| 2 | 0.2 | hashes, sets, sorted sets, keys that expire, transactions, scripts |
+| 3 | 0.3 | limits for the state and for an entry, the commands with `since=3`, SPOP in constant time |
+"""
+
+from __future__ import annotations
+
+from txraft.errors import WrongVersion
+
+VERSION = 3
+"""The newest version that this server knows."""
+
+
+def check_version(version: int) -> None:
+    """:raises WrongVersion: this server doesn't know that version."""
+    if version > VERSION:
+        raise WrongVersion(
+            f"the cluster uses version {version} of the key-value store, and this server has version {VERSION}. "
+            "Install the version of txraft that the other servers have"
+        )
