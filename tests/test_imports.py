@@ -18,12 +18,19 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft._proto": (),
     "txraft.clock": (),
     "txraft.errors": (),
+    "txraft.defaults": ("txraft.core", "txraft.interfaces"),
     "txraft.framing": (),
     "txraft.passwords": (),
     "txraft.users": ("txraft.errors",),
     "txraft.net.tcp": ("txraft.net.addresses",),
     "txraft.core": ("txraft.core",),
-    "txraft.interfaces": ("txraft.core.membership", "txraft.core.log", "txraft.core.messages", "txraft.core.snapshot"),
+    "txraft.interfaces": (
+        "txraft.core.levels",
+        "txraft.core.membership",
+        "txraft.core.log",
+        "txraft.core.messages",
+        "txraft.core.snapshot",
+    ),
     "txraft.codec": (
         "txraft.core.log",
         "txraft.core.machine_id",
@@ -46,6 +53,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.snapshot",
     ),
     "txraft.net": (
+        "txraft.__version__",
+        "txraft.core.levels",
         "txraft.net",
         "txraft.interfaces",
         "txraft.errors",
@@ -57,6 +66,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.messages",
     ),
     "txraft.node": (
+        "txraft.__version__",
+        "txraft.defaults",
         "txraft.clock",
         "txraft.core",
         "txraft.interfaces",

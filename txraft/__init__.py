@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from txraft.embedding import RaftService, serve
     from txraft.typed.machine import Machine, command, query
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 __all__ = ["Machine", "RaftService", "__version__", "command", "query", "serve"]
 
 _MODULES = {

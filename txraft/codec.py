@@ -94,6 +94,8 @@ class Hello:
     heartbeat_ms: int = 0
     election_ms: int = 0
     knows_users: bool = False
+    level: int = 0
+    version: str = ""
 
 
 @attrs.frozen

@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.plugin import IPlugin
 from zope.interface import Attribute, Interface
 
+from txraft.core.levels import Level, stated_level
 from txraft.core.log import EntryRun
 from txraft.core.membership import Contact
 from txraft.core.messages import ClientMessage, HardState, Message
@@ -269,6 +270,8 @@ class Identity:
     :ivar incarnation: a random number that identifies the data directory. It is drawn when the directory is created.
     :ivar machine: the id of the state machine, see `txraft.core.machine_id`. Empty if it isn't known.
     :ivar knows_users: of another server: whether it can read log entries that change the cluster's users.
+    :ivar level: of another server: which entries, fields and formats it understands.
+    :ivar version: of another server: its release of txraft, such as "0.3.0"; empty if it is unknown.
     """
 
     cluster_id: str
@@ -276,6 +279,8 @@ class Identity:
     incarnation: int
     machine: str = ""
     knows_users: bool = False
+    level: Level = attrs.Factory(lambda self: stated_level(0, self.knows_users), takes_self=True)
+    version: str = ""
 
 
 @attrs.frozen
@@ -662,6 +667,9 @@ class ITransport(Interface):
 
     def set_timing(timing: Timing) -> None:
         """Tell other servers these times in every handshake. Call this before `start`."""
+
+    def require_level(level: Level) -> None:
+        """From now on, refuse servers with a lower level. The log has entries that they would misread."""
 
     def advertise(addresses: Addresses) -> None:
         """Tell other servers these addresses in every handshake from now on."""

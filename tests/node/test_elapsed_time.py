@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from txraft.kv.machine import KeyValueMachine, pack_set
 from txraft.testing.cluster import Cluster
 from txraft.testing.leases import LEASE_MS, LeaseMachine
 from txraft.testing.operators import parse_change
@@ -40,7 +41,7 @@ def last_indexes(cluster: Cluster) -> set[int]:
 
 @pytest.mark.parametrize("kind", ["transfer", "change"])
 def test_a_command_just_before_an_operators_request_gets_the_present_time(kind):
-    """Seed 27000668 of `leases`: the command got the time of the last tick, so its lease ended early."""
+    """With the time of the last tick, its lease would end early."""
     cluster = with_lease()
     leader = cluster.elect()
     other_id = next(server_id for server_id in cluster.ids if server_id != leader.settings.server_id)
@@ -124,6 +125,23 @@ def test_time_begins_when_no_member_has_an_earlier_version():
     cluster.start("s1")
     cluster.run(1 + LEASE_S)
     assert ended(cluster) == [1, 1, 1]
+
+
+def test_an_active_version_of_the_machine_is_no_proof_that_all_know_elapsed_time():
+    """The store's version 1 is active from the start. A snapshot with elapsed time would be refused by release 0.1."""
+    cluster = Cluster(machine=KeyValueMachine)
+    cluster.servers["s1"].is_old = True
+    cluster.servers["s1"].machine_id = ""
+    cluster.start()
+    cluster.elect()
+    cluster.crash("s1")
+    leader = cluster.elect()
+    leader.propose(pack_set(b"k", b"v"))
+    cluster.run(1)
+    taken = []
+    leader.take_snapshot().addCallback(taken.append)
+    assert cluster.run_until(lambda: bool(taken))
+    assert taken[0].meta.elapsed_ms == 0
 
 
 def test_time_begins_although_a_founder_has_never_started():

@@ -7,10 +7,13 @@ versions. It doesn't authenticate. TLS does, if it is configured.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+from txraft import __version__
 from txraft.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
 from txraft.core.cluster_id import has_epoch, may_be_one, name_of, recoveries
+from txraft.core.levels import CURRENT, Level, stated_level
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Contact
 from txraft.framing import frame
@@ -29,6 +32,8 @@ MAX_SENTENCE = 500
 """How many characters of a peer's refusal are shown."""
 
 _MAX_QUOTED = 80
+
+_VERSION = re.compile(r"[0-9A-Za-z.+!-]{1,40}")
 
 _REJOIN = "give it an empty data directory, remove `servers` from its raft.conf, and run `raftctl add`"
 
@@ -151,6 +156,7 @@ class Registry:
     :ivar us: this server's identity. Set it before the first connection.
     :ivar advertised: the addresses that this server tells its peers.
     :ivar timing: the times that this server tells its peers.
+    :ivar required_level: see `ITransport.require_level`.
     :ivar contacts: the peers, by server id.
     :ivar disowned_by: the member that said that this server was removed or has lost its data; empty if none has. It
         counts until this server belongs to an epoch again.
@@ -167,6 +173,7 @@ class Registry:
         self.us = Identity("", "", 0)
         self.advertised = Addresses()
         self.timing = Timing()
+        self.required_level = Level.V0_1
         self.contacts: dict[str, Contact] = {}
         self.disowned_by = ""
         self.refusal = ""
@@ -216,10 +223,7 @@ class Registry:
     @property
     def identities(self) -> dict[str, Identity]:
         """The identities of the servers that completed a handshake, by server id."""
-        return {
-            server_id: Identity(known.cluster_id, server_id, known.incarnation, known.machine, known.knows_users)
-            for server_id, known in self._known.items()
-        }
+        return {server_id: _identity(known) for server_id, known in self._known.items()}
 
     @property
     def timings(self) -> dict[str, Timing]:
@@ -236,6 +240,12 @@ class Registry:
             return (
                 f"{we} was removed or has lost its data, says {self.disowned_by}. Remove {we} if it is still a member. "
                 f"Then {_REJOIN}. If you have deleted that whole cluster on purpose, restart {we}"
+            )
+        if refusal is None and _identity(hello).level < self.required_level:
+            release = self.required_level.release
+            return (
+                f"{quoted(hello.server_id)} runs a release of txraft before {release}, but the cluster already uses "
+                f"the formats of {release}: install txraft {release} or later there"
             )
         if refusal is None and self.is_outdated(hello):
             return (
@@ -348,6 +358,8 @@ class Registry:
             heartbeat_ms=self.timing.heartbeat_ms,
             election_ms=self.timing.election_ms,
             knows_users=True,
+            level=CURRENT,
+            version=__version__,
         )
         return frame(encode_hello(hello))
 
@@ -379,6 +391,15 @@ class Registry:
             and hello.server_id not in self._claims
             and not self.is_counted(hello.server_id, hello.incarnation)
         )
+
+
+def _identity(hello: Hello) -> Identity:
+    level = stated_level(hello.level, hello.knows_users)
+    # The version is shown to operators. Earlier releases state none, but their level tells it.
+    version = hello.version if _VERSION.fullmatch(hello.version) else level.release
+    return Identity(
+        hello.cluster_id, hello.server_id, hello.incarnation, hello.machine, hello.knows_users, level, version
+    )
 
 
 def _is_new(before: Contact | None, now: Contact) -> bool:

@@ -31,6 +31,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.codec import ConnectionRole, Hello, decode_message, encode_message
+from txraft.core.levels import Level
 from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, ClientMessage, Message
 from txraft.errors import ProtocolError
@@ -197,6 +198,10 @@ class PeerTransport:
     def set_timing(self, timing: Timing) -> None:
         """See `ITransport`."""
         self._registry.timing = timing
+
+    def require_level(self, level: Level) -> None:
+        """See `ITransport`."""
+        self._registry.required_level = level
 
     def advertise(self, addresses: Addresses) -> None:
         """See `ITransport`."""

@@ -27,6 +27,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft.core.levels import Level
 from txraft.errors import UserRefused
 from txraft.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.users import ChangeKind, User, UserChange
@@ -251,11 +252,11 @@ class Logins:
 
         Fails with `UserRefused`, or like `RaftNode.propose`.
         """
-        raft = self._node.leadership().raft
+        self._node.leadership()
         refusal = self._refusal_of(change)
         if refusal:
             raise UserRefused(refusal)
-        outdated = [] if self._users.is_used else self._node.upgrades.without_users(raft)
+        outdated = [] if self._users.is_used else self._node.upgrades.behind(Level.V0_2)
         if outdated:
             raise UserRefused(
                 f"{', '.join(outdated)} must first run this version of txraft; upgrade or start these servers, or "

@@ -33,6 +33,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, Log
 from txraft.core.membership import Contact, Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message
 from txraft.core.raft import Persist, Raft, RaftSettings
+from txraft.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.errors import (
     NOTHING_DONE,
     CommandTooLarge,
@@ -135,8 +136,8 @@ class RaftNode(Service):
         self.addresses = Addresses()
         self.sessions = SessionTable()
         self._core_settings = settings.for_core()
-        self._store = log_store
-        self._transport = transport
+        self._store = log_store = with_defaults(log_store, LogStoreDefaults())
+        self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
         self._proposals, self._reads = Proposals(), Reads()
         self.watches = Watches(self, clock)
@@ -658,7 +659,7 @@ class RaftNode(Service):
             if not is_founding or self._clock.seconds() >= self._meets_until:
                 self._set_time(raft)
                 raft.tick()
-                check_timer(raft, self._state, self._transport)
+                check_timer(raft, self._state)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.

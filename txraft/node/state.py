@@ -24,7 +24,6 @@ from txraft.interfaces import (
     ISnapshotStore,
     IStateMachine,
     ITimedStateMachine,
-    IVersionedMachine,
     Snapshot,
 )
 from txraft.node.pending import Proposals
@@ -56,18 +55,7 @@ class State:
         context = copy_context()
         context.run(setcontext, getcontext().copy())
         self.run = context.run
-        versioned: Any = IVersionedMachine(machine, None)
-        self._versioned: Any = versioned if ITimedStateMachine.providedBy(versioned) else None
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
-
-    @property
-    def has_timed_version(self) -> bool:
-        """
-        Whether a version of a machine with timers is in force.
-
-        Then all members know elapsed time, also those that are down: txraft has had versions only since it knows that.
-        """
-        return self._versioned is not None and self._versioned.version_in_force > 0
 
     @property
     def next_timer_ms(self) -> int | None:

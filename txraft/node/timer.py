@@ -1,5 +1,5 @@
 """
-Time for state machines: when their timers are due, and when the cluster may begin to count elapsed time.
+Time for state machines: when their timers are due.
 
 A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
 command when a timer is due, the leader appends an entry without a command.
@@ -13,20 +13,17 @@ from txraft.core.errors import UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.interfaces import ITransport
 from txraft.node.state import State
 
 RETRY_MS = 1000
 """If a machine's timer is still due after `advance`, which is a mistake, the next entry comes after this time."""
 
 
-def check_timer(raft: Raft, state: State, transport: ITransport) -> None:
+def check_timer(raft: Raft, state: State) -> None:
     """If this server leads, append an entry if the machine's timer is due. Call this after each tick."""
     leader = raft.role
     if not isinstance(leader, Leader):
         return
-    if not raft.elapsed_ms and (state.has_timed_version or _all_know_elapsed_time(raft, transport)):
-        raft.elapsed_ms = 1
     if _needs_entry(raft, state) and raft.has_room and not leader.reconfiguration.transfer_to:
         with contextlib.suppress(UncommittedFull):
             leader.reserve(0, 1)
@@ -45,16 +42,3 @@ def _needs_entry(raft: Raft, state: State) -> bool:
     # The last command may have set a timer that was due at once.
     is_new = log.last_index > log.base_index and log.kind(log.last_index) is not EntryKind.NOOP
     return raft.elapsed_ms >= last_ms + (1 if is_new else RETRY_MS)
-
-
-def _all_know_elapsed_time(raft: Raft, transport: ITransport) -> bool:
-    """
-    Return whether all members keep the elapsed time of entries. Earlier versions drop it, so replicas would differ.
-
-    A member without a data directory id has never been there. It has no old version to upgrade from.
-    """
-    membership = raft.membership
-    return all(
-        server_id == raft.server_id or not membership.incarnation(server_id) or transport.takes_requests(server_id)
-        for server_id in membership.members
-    )

@@ -1,10 +1,17 @@
-"""Puts a new version of the state machine in force when all members have it. See `IVersionedMachine`."""
+"""
+Rolling upgrades: what is new begins when all members know it.
+
+That holds for a new release of txraft (`txraft.core.levels`), and for a new version of the state machine
+(`IVersionedMachine`). Only the leader decides, because another server's membership may be old. The others learn the
+decision from the log.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from txraft.core.leader import Leader
+from txraft.core.levels import CURRENT, Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_id, machine_name, machine_version
 from txraft.core.raft import Raft
@@ -15,19 +22,56 @@ if TYPE_CHECKING:
 
 
 class Upgrades:
-    """The versions of a server's state machine, and of its peers'."""
+    """The versions of txraft and of the state machine, on this server and on its peers."""
 
     def __init__(self, node: RaftNode, transport: ITransport) -> None:
         self._node = node
         self._machine: Any = IVersionedMachine(node.machine, None)
         self._transport = transport
+        self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
         self._leader: Leader | None = None
         self._earlier_index = 0
         """The end of the log when `_leader` began to lead; 0 if there was no command in it."""
 
+    @property
+    def active_level(self) -> Level:
+        """The level that the cluster is known to use already."""
+        raft = self._node.raft
+        return Level.V0_2 if raft is not None and raft.elapsed_ms else Level.V0_1
+
+    def all_know(self, level: Level) -> bool:
+        """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
+        raft = self._node.raft
+        if self.active_level >= level:
+            return True
+        return raft is not None and isinstance(raft.role, Leader) and not self.behind(level)
+
+    def behind(self, level: Level) -> list[str]:
+        """Return the other members that have a lower level, or that this server hasn't met since its start."""
+        raft = self._node.raft
+        if raft is None:
+            return []
+        known = self._transport.identities()
+        others = (server_id for server_id in raft.membership.members if server_id != raft.server_id)
+        return [server_id for server_id in others if server_id not in known or known[server_id].level < level]
+
+    def _raise_level(self, raft: Raft) -> None:
+        """Begin what all members know by now."""
+        # Release 0.1 drops the elapsed time of entries, and refuses snapshots that have it. A member without a data
+        # directory id has never been there, so it has no old release to upgrade from.
+        is_leading = isinstance(raft.role, Leader)
+        if is_leading and not raft.elapsed_ms and not any(map(raft.membership.incarnation, self.behind(Level.V0_2))):
+            raft.elapsed_ms = 1
+        # Release 0.2 may count elapsed time although a member runs 0.1. That member must keep its vote.
+        if (level := self.active_level) > max(self._required, Level.V0_2):
+            self._required = level
+            self._transport.require_level(level)
+
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
+        if self._required < CURRENT:
+            self._raise_level(raft)
         leader = raft.role
         # A machine may have a length, and be false.
         if self._machine is None or not isinstance(leader, Leader):
@@ -74,12 +118,6 @@ class Upgrades:
             return []
         in_force = machine_id(machine_name(self._node.identity.machine), self._machine.version_in_force)
         return [server_id for server_id, found in self._machines(self._node.raft).items() if found in ("", in_force)]
-
-    def without_users(self, raft: Raft) -> list[str]:
-        """Return the members that aren't known to read entries that change users."""
-        known = self._transport.identities()
-        members = (server_id for server_id in raft.membership.members if server_id != raft.server_id)
-        return [server_id for server_id in members if server_id not in known or not known[server_id].knows_users]
 
     def _machines(self, raft: Raft) -> dict[str, str]:
         """Return the id of each member's state machine. It is empty if this server hasn't met that member."""

@@ -19,6 +19,7 @@ from zope.interface import implementer
 from txraft.codec import decode_hello, decode_message, encode_hello, encode_message
 from txraft.core.cluster_id import has_epoch
 from txraft.core.invariants import require
+from txraft.core.levels import Level
 from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, CLIENT_MESSAGES, ClientMessage, Message
 from txraft.errors import ProtocolError, Stopped
@@ -365,7 +366,7 @@ class SimulatedTransport:
         if not self.is_old:
             return hello
         decoded = attrs.evolve(decode_hello(hello), takes_requests=False, heartbeat_ms=0, election_ms=0)
-        return encode_hello(attrs.evolve(decoded, knows_users=False))
+        return encode_hello(attrs.evolve(decoded, knows_users=False, level=0, version=""))
 
     def _meet(self, other: SimulatedTransport) -> None:
         # A new connection of a server closes the one of its previous process. See `Acceptor` in txraft/net/.
@@ -387,6 +388,9 @@ class SimulatedTransport:
 
     def set_timing(self, timing: Timing) -> None:
         self._registry.timing = timing
+
+    def require_level(self, level: Level) -> None:
+        self._registry.required_level = level
 
     def advertise(self, addresses: Addresses) -> None:
         self._registry.advertised = addresses
