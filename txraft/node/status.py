@@ -11,6 +11,7 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.interfaces import ITransport, StorageStatus
+from txraft.node.reason import Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.why import reasons
 
@@ -136,19 +137,20 @@ def describe(node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus,
         transfer_to=leader.reconfiguration.transfer_to if leader else None,
         storage=storage,
         snapshots=snapshots,
-        waiting_for=_waiting_for(node, raft, transport, storage, snapshots),
+        waiting_for=tuple(reason.sentence for reason in reasons_of(node, storage, snapshots, transport)),
         failure=str(node.failure) if node.failure else "",
     )
 
 
-def _waiting_for(
-    node: RaftNode, raft: Raft, transport: ITransport, storage: StorageStatus, snapshots: SnapshotsStatus
-) -> tuple[str, ...]:
+def reasons_of(
+    node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus, transport: ITransport
+) -> list[Reason]:
+    """Return each thing that blocks `node`; nothing if it is healthy. Works in every phase."""
     if node.failure is not None:
-        return (f"This server has failed: {node.failure}.",)
-    if node.phase is not Phase.RUNNING:
-        return ("This server is not running.",)
-    return tuple(reasons(node, raft, transport, storage, snapshots))
+        return [Reason("failed", f"This server has failed: {node.failure}.", is_out=True)]
+    if node.raft is None or node.phase is not Phase.RUNNING:
+        return [Reason("not_running", "This server is not running.", is_out=True)]
+    return list(reasons(node, node.raft, transport, storage, snapshots))
 
 
 def _role(node: RaftNode, raft: Raft) -> str:

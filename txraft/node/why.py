@@ -1,12 +1,12 @@
 """
-What blocks a server: a sentence for each thing, for `raftctl why` and the status page.
+What blocks a server: a `Reason` for each thing, for `raftctl why` and for the cluster's verdict.
 
-The sentences follow from this server's own state. No other server is asked.
+The reasons follow from this server's own state. No other server is asked. Other parts add theirs to `RaftNode.checks`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
@@ -19,6 +19,7 @@ from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
 from txraft.interfaces import ITransport, StorageStatus
+from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.timing import late_heartbeats
 
@@ -28,60 +29,76 @@ if TYPE_CHECKING:
 NOTABLE_S = 0.1
 """A disk write or an answer that takes longer than this is worth a sentence. Busy servers always wait for some."""
 
+STALLED_S = 2.0
+"""A server whose disk write takes this long counts as failed."""
+
 
 def reasons(
     node: RaftNode, raft: Raft, transport: ITransport, storage: StorageStatus, snapshots: SnapshotsStatus
-) -> list[str]:
-    """Return a sentence for each thing that blocks a running server; none if it is healthy."""
-    sentences = []
+) -> Iterator[Reason]:
+    """Yield each thing that blocks a running server; nothing if it is healthy."""
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
-        sentences.append(f"A disk write is taking long: {storage.write_seconds:.2f} s so far.")
+        sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
+        is_stalled = storage.write_seconds >= STALLED_S
+        yield Reason("slow_disk", sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
     if storage.full:
-        sentences.append(f"The disk takes no more data, so this server refuses commands: {storage.full}.")
-    sentences += _snapshot_problems(raft, snapshots)
+        sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
+        yield Reason("disk_full", sentence, is_out=True)
+    yield from _snapshot_problems(raft, snapshots)
     if raft.server_id not in raft.membership.members:
-        sentences.append(_not_a_member(raft, transport))
+        yield Reason("not_a_member", _not_a_member(raft, transport), is_out=True)
     elif raft.is_disowned:
-        sentences.append(
+        sentence = (
             f"Entry {raft.memberships.current_index} names another data directory for {raft.server_id}. This server "
             "has no vote until you remove it from the cluster and add it again."
         )
+        yield Reason("other_data_directory", sentence, is_out=True)
     elif raft.leader_id is None:
-        sentences.append(_no_leader(raft, transport))
+        yield Reason("no_leader", _no_leader(raft, transport), is_out=True)
     else:
         if isinstance(raft.role, Leader | Follower):
-            sentences += _voters_down(raft, raft.role.silent_voters, transport)
+            yield from _voters_down(raft, raft.role.silent_voters, transport)
         if isinstance(raft.role, Leader):
-            sentences += _leading(node, raft, raft.role, transport)
-    sentences += late_heartbeats(raft, node.settings, transport).values()
+            yield from _leading(node, raft, raft.role, transport)
+    for server_id, sentence in late_heartbeats(raft, node.settings, transport).items():
+        yield Reason("late_heartbeats", sentence, server_id)
     if raft.applied_index < min(raft.commit_index, raft.log.durable_index):
         what = _entries(raft.applied_index + 1, raft.commit_index)
-        sentences.append(f"The state machine is behind: {what} committed but not applied yet.")
-    return sentences
+        yield _waits("slow_machine", f"The state machine is behind: {what} committed but not applied yet.")
 
 
-def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus) -> list[str]:
-    sentences = [
-        f"This server is far behind and receives a snapshot from {transfer.server_id}: {transfer.bytes} of "
-        f"{transfer.size} bytes so far."
-        for transfer in snapshots.transfers
-        if transfer.direction == "from"
-    ]
+def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
+    """Return a reason that a healthy server has, too, but only for a moment."""
+    return Reason(code, sentence, server_id, grace_s=USUAL_WAIT_S)
+
+
+def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus) -> Iterator[Reason]:
+    for transfer in snapshots.transfers:
+        if transfer.direction == "from":
+            sentence = (
+                f"This server is far behind and receives a snapshot from {transfer.server_id}: {transfer.bytes} of "
+                f"{transfer.size} bytes so far."
+            )
+            yield Reason("far_behind", sentence, is_out=True)
     if snapshots.taking.failure:
-        sentences.append(f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}.")
+        sentence = f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}."
+        yield Reason("snapshot_failed", sentence)
     if not raft.is_restored:
-        sentences.append(
+        sentence = (
             f"The state machine is being restored from the snapshot at entry {snapshots.index}. Until then this server "
             "answers no client."
         )
+        yield Reason("restoring", sentence, is_out=True)
     if isinstance(raft.role, Leader) and 0 < snapshots.log_limit_bytes <= snapshots.log_bytes:
         hands_over = " From time to time it asks another server to lead." if len(raft.membership.voters) > 1 else ""
-        sentences.append(_full_log(snapshots, "This leader refuses commands", "a leader") + hands_over)
+        sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + hands_over
+        yield Reason("log_full", sentence, is_out=True)
     elif raft.holds_entries:
-        sentences.append(_full_log(snapshots, "This server takes no more entries", "a follower twice"))
+        sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice")
+        yield Reason("log_full", sentence, is_out=True)
     if snapshots.failure:
-        sentences.append(f"This server needs a snapshot and can't receive it: {snapshots.failure}.")
-    return sentences
+        sentence = f"This server needs a snapshot and can't receive it: {snapshots.failure}."
+        yield Reason("snapshot_not_received", sentence)
 
 
 def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
@@ -222,56 +239,69 @@ def _link(transport: ITransport, server_id: str) -> str:
 # -- leading
 
 
-def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> list[str]:
-    sentences = []
+def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
     if raft.log.term(raft.commit_index) != raft.term:
-        sentences.append(
+        sentence = (
             "This leader has committed nothing in its term yet. Until it has, it answers no reads and begins no "
             "membership change."
         )
+        yield Reason("nothing_committed", sentence, is_out=True, grace_s=STALLED_S)
     if raft.commit_index < raft.log.last_index:
-        sentences += _uncommitted(node, raft, leader, transport)
+        yield from _uncommitted(node, raft, leader, transport)
     if leader.reads.is_under_way:
-        sentences += _unconfirmed(node, raft, leader, transport)
-    sentences += [
-        f"{server_id} is far behind and needs a snapshot. Until it has caught up, it can't take the place of a server "
-        "that fails. `raftctl why` says there what it lacks."
-        for server_id, progress in sorted(leader.progress.items())
-        if raft.membership.is_voter(server_id) and progress.state is ReplicationState.SNAPSHOT
-    ]
+        yield from _unconfirmed(node, raft, leader, transport)
+    for server_id, progress in sorted(leader.progress.items()):
+        if raft.membership.is_voter(server_id) and progress.state is ReplicationState.SNAPSHOT:
+            sentence = (
+                f"{server_id} is far behind and needs a snapshot. Until it has caught up, it can't take the place of a "
+                "server that fails. `raftctl why` says there what it lacks."
+            )
+            yield Reason("far_behind", sentence, server_id, is_out=True)
     if raft.membership.is_changing:
-        sentences += _change(raft, leader, transport)
+        yield from (_waits("membership_change", sentence) for sentence in _change(raft, leader, transport))
     if missing := node.upgrades.missing(raft):
-        sentences.append(f"A new version of the state machine waits for {', '.join(missing)}.")
+        yield _waits("machine_upgrade", f"A new version of the state machine waits for {', '.join(missing)}.")
     heir = leader.reconfiguration.transfer_to
     if heir is not None:
         lack = raft.log.last_index - leader.progress[heir].match_index if heir in leader.progress else 0
-        sentences.append(
+        yield _waits(
+            "leadership_transfer",
             f"The leadership is being handed over to {heir}{_link(transport, heir)}, which lacks {lack} entries. "
-            "Proposals wait until then."
+            "Proposals wait until then.",
         )
-    return sentences
 
 
-def _voters_down(raft: Raft, silent: Iterable[str], transport: ITransport) -> list[str]:
+def spare_voters(membership: Membership, failed: Iterable[str]) -> int:
+    """Return how many more voters may fail, besides `failed`. It is negative if the majority is lost already."""
+    failed = {*failed}
+    # While the membership changes, both the old and the new voters need a majority.
+    return min(len({*half} - failed) - (len(half) // 2 + 1) for half in membership.halves)
+
+
+def outlook(spare: int) -> str:
+    """Say what a result of `spare_voters` means."""
+    if spare < 0:
+        return "The cluster has no majority and takes no writes."
+    if spare == 0:
+        return "One more failure stops the cluster."
+    return f"The cluster survives {spare} more failure{'s' if spare > 1 else ''}."
+
+
+def count_down(membership: Membership, down: int) -> str:
+    """Say that `down` voters are down: "1 of 3 voters is down"."""
+    return f"{down} of {len({*membership.voters, *membership.outgoing})} voters {'is' if down == 1 else 'are'} down"
+
+
+def _voters_down(raft: Raft, silent: Iterable[str], transport: ITransport) -> Iterator[Reason]:
     """Say which voters the leader doesn't hear, and how many more failures the cluster survives."""
     down = [server_id for server_id in silent if raft.membership.is_voter(server_id)]
-    if not down:
-        return []
-    # While the membership changes, both the old and the new voters need a majority.
-    spare = min(len({*half} - {*down}) - (len(half) // 2 + 1) for half in raft.membership.halves)
-    if spare < 0:
-        effect = "The cluster has no majority and takes no writes"
-    elif spare == 0:
-        effect = "One more failure stops the cluster"
-    else:
-        effect = f"The cluster survives {spare} more failure{'s' if spare > 1 else ''}"
-    count = len({*raft.membership.voters, *raft.membership.outgoing})
-    names = ", ".join(
-        f"{server_id}{' (this server)' if server_id == raft.server_id else _link(transport, server_id)}"
-        for server_id in down
-    )
-    return [f"{len(down)} of {count} voters {'is' if len(down) == 1 else 'are'} down: {names}. {effect}."]
+    if down:
+        names = ", ".join(
+            f"{server_id}{' (this server)' if server_id == raft.server_id else _link(transport, server_id)}"
+            for server_id in down
+        )
+        effect = outlook(spare_voters(raft.membership, down))
+        yield Reason("voters_down", f"{count_down(raft.membership, len(down))}: {names}. {effect}")
 
 
 def _entries(first: int, last: int) -> str:
@@ -286,32 +316,31 @@ def _is_late(node: RaftNode, ticks: int) -> bool:
     return ticks * node.settings.tick_s >= NOTABLE_S
 
 
-def _uncommitted(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> list[str]:
+def _uncommitted(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
     last = raft.log.last_index
     what = f"{_entries(raft.commit_index + 1, last).capitalize()} not committed yet"
-    sentences = [
-        f"{what}: {server_id}{_link(transport, server_id)} has entries up to {progress.match_index}, and "
-        f"{_silence(node, progress)}{_snapshot(progress)}."
-        for server_id, progress in sorted(leader.progress.items())
-        if raft.membership.is_voter(server_id)
-        and progress.match_index < last
-        and _is_late(node, progress.stalled_ticks)
-    ]
+    for server_id, progress in sorted(leader.progress.items()):
+        is_behind = raft.membership.is_voter(server_id) and progress.match_index < last
+        if is_behind and _is_late(node, progress.stalled_ticks):
+            sentence = (
+                f"{what}: {server_id}{_link(transport, server_id)} has entries up to {progress.match_index}, and "
+                f"{_silence(node, progress)}{_snapshot(progress)}."
+            )
+            yield _waits("uncommitted", sentence, server_id)
     if raft.log.durable_index < last and _is_late(node, raft.write_age_ticks or 0):
-        sentences.append(f"{what}: this server's own disk has entries up to {raft.log.durable_index}.")
-    return sentences
+        yield _waits("uncommitted", f"{what}: this server's own disk has entries up to {raft.log.durable_index}.")
 
 
-def _unconfirmed(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> list[str]:
+def _unconfirmed(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
     """Name the voters that haven't confirmed the leadership since the last read arrived."""
-    return [
-        f"Reads wait for a majority to confirm this leader: {server_id}{_link(transport, server_id)} hasn't yet, and "
-        f"{_silence(node, progress)}."
-        for server_id, progress in sorted(leader.progress.items())
-        if raft.membership.is_voter(server_id)
-        and progress.confirmed_round < leader.reads.round
-        and _is_late(node, progress.silent_ticks)
-    ]
+    for server_id, progress in sorted(leader.progress.items()):
+        is_behind = raft.membership.is_voter(server_id) and progress.confirmed_round < leader.reads.round
+        if is_behind and _is_late(node, progress.silent_ticks):
+            sentence = (
+                f"Reads wait for a majority to confirm this leader: {server_id}{_link(transport, server_id)} hasn't "
+                f"yet, and {_silence(node, progress)}."
+            )
+            yield _waits("reads_wait", sentence, server_id)
 
 
 def _snapshot(progress: Progress) -> str:
