@@ -11,9 +11,25 @@ These are the main kinds:
 
 from __future__ import annotations
 
+from typing import Any
+
+
+def reduce_error(error: BaseException) -> tuple[Any, ...]:
+    """Tell `pickle` how to copy an exception without its `__init__`, which may take other arguments than `args`."""
+    return _bare_error, (type(error), error.args), vars(error)
+
+
+def _bare_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseException:
+    error = kind.__new__(kind)
+    error.args = args
+    return error
+
 
 class TxraftError(Exception):
-    """Base class of all exceptions of txraft."""
+    """Base class of all exceptions of txraft. They can be pickled, so they can leave the processes of a pool."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_error(self)
 
 
 class ConfigError(TxraftError):
@@ -93,6 +109,22 @@ class SessionExpired(Refusal):
 
     def __init__(self, session_id: str) -> None:
         super().__init__(f"session {session_id} has expired or never existed: open a new one")
+        self.session_id = session_id
+
+
+class SessionShared(SessionExpired):
+    """
+    The session already has a different command with this sequence. Two clients use it, as after a fork.
+
+    Nothing was done. Open a new session.
+    """
+
+    def __init__(self, session_id: str, sequence: int) -> None:
+        Refusal.__init__(
+            self,
+            f"session {session_id} has two different commands with the sequence {sequence}; "
+            "each process must open a session of its own",
+        )
         self.session_id = session_id
 
 

@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import gc
 import multiprocessing
+import os
+import pickle
 import socket
 import threading
 from collections.abc import Iterator
@@ -114,6 +116,23 @@ def test_a_forked_process_has_its_own_connection_and_session(client: _Client) ->
     assert (child.exitcode, results.empty()) == (0, False)
     assert results.get() == 1
     assert deposit("ann", 1) == 2
+
+
+def test_a_fork_without_the_hooks_of_python_is_noticed(client: _Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    deposit = _Method(client, Bank.deposit)
+    assert [deposit("ann", 1), deposit("ann", 1)] == [1, 2]
+    monkeypatch.setattr(os, "getpid", lambda: 1)
+    assert [deposit("ann", 1), deposit("ann", 1)] == [1, 2]
+
+
+def test_the_tasks_of_a_pool_share_one_copy_of_a_pickled_client(client: _Client) -> None:
+    with connect(Bank, client.servers) as bank:
+        assert bank.deposit("ann", 1) == 1
+        for _ in range(2):
+            assert pickle.loads(pickle.dumps(bank.deposit))("ann", 1) == 1
+            with pickle.loads(pickle.dumps(bank)) as copy:
+                assert copy.deposit("ann", 1) == 2
+        assert bank.deposit("ann", 1) == 2
 
 
 @pytest.fixture

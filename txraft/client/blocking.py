@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import socket
-import ssl
 import threading
-import weakref
+import time
 from collections.abc import Callable, Iterator
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 import attrs
@@ -49,8 +49,8 @@ def connect(
     - `OutcomeUnknown`: the same, but the command may have been carried out.
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
-    Threads may share the object. Then one call waits for the other. A forked process can use it, too, and makes a
-    connection of its own. A signal handler can't, if it may interrupt a call. Give it an object of its own.
+    Threads may share the object. Then one call waits for the other. Other processes can use it, too, after a fork or
+    `pickle`. Each makes a connection of its own. A signal handler that may interrupt a call needs an object of its own.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers, as `host:port,host:port`. The default port is 29921. The client
@@ -61,7 +61,7 @@ def connect(
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
-    return cast(M, _Proxy(machine, _Client(servers, timeout, make_context(tls_dir), (user, password))))
+    return cast(M, _Proxy(machine, _Client(servers, timeout, tls_dir, (user, password))))
 
 
 def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
@@ -78,7 +78,7 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
     """
     if not isinstance(query, _Method):
         raise TypeError(f"{query!r} can't be watched; pass a query of an object from `connect`, such as bank.balance")
-    client = _Client(query.client.servers, query.client.timeout_s, query.client.tls, query.client.login)
+    client = query.client.twin()
     seen = b""
     try:
         while True:
@@ -96,6 +96,9 @@ class _Proxy:
 
     def __init__(self, machine: type, client: _Client) -> None:
         vars(self).update(_machine=machine, _client=client)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Proxy, (self._machine, self._client)
 
     def __enter__(self) -> Self:
         return self
@@ -128,26 +131,65 @@ class _Method:
 
 
 class _Client:
-    """Does what the protocol object says, on one socket."""
+    """
+    Does what the protocol object says, on one socket.
 
-    def __init__(
-        self, servers: str, timeout_s: float, tls: ssl.SSLContext | None, login: tuple[str, str] = ("", "")
-    ) -> None:
+    Each process has its own connection and session. Otherwise, the servers would take a command of one process for a
+    repeated one of the other, and not carry it out. Each call compares the process id, because some programs, such as
+    uWSGI, fork without Python's hooks.
+    """
+
+    def __init__(self, servers: str, timeout_s: float, tls_dir: str | None, login: tuple[str, str] = ("", "")) -> None:
         self.servers = servers
         self.timeout_s = timeout_s
-        self.tls = tls
+        self.tls = make_context(tls_dir)
         self.login = login
+        self._tls_dir = tls_dir and os.path.abspath(tls_dir)
+        self._locks: dict[int, threading.Lock] = {}
         self._socket: socket.socket | None = None
-        self._unsent = b""
-        self.begin()
-        _open_clients.add(self)
+        self.is_closed = False
+        self._begin()
 
-    def begin(self) -> None:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickled, (self.servers, self.timeout_s, self._tls_dir, self.login)
+
+    def twin(self) -> _Client:
+        """Return a client with the same settings, and a connection of its own."""
+        twin = object.__new__(_Client)
+        vars(twin).update(vars(self), _locks={}, _socket=None, is_closed=False)
+        twin._begin()
+        return twin
+
+    def _begin(self) -> None:
         """Begin without a connection and a session."""
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
-        self._lock = threading.Lock()
+        if self.is_closed:
+            self._protocol.close(monotonic())
         self._caller = 0  # The thread whose call is under way.
+        self._pid = os.getpid()
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """The lock of this process. That of the parent may have been held at the fork."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        """
+        Wait until no other thread uses the connection, and use it.
+
+        :raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever.
+        """
+        lock = self._lock
+        if lock.locked() and self._caller == threading.get_ident() and self._pid == os.getpid():
+            raise RuntimeError(
+                "this interrupts another call of the same client; a signal handler needs a client of its own"
+            )
+        with lock:
+            if self._pid != os.getpid():
+                self._begin()
+            yield
 
     def outcome(
         self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None = None
@@ -157,8 +199,7 @@ class _Client:
         # The time that other threads' calls take counts, too. Else, without a server, each thread would wait for the
         # timeouts of all threads before it.
         began = monotonic()
-        self._refuse_handler()
-        with self._lock:
+        with self._turn():
             self._caller = threading.get_ident()
             call_id = begin(self._protocol, method, request, seen, began)
             try:
@@ -171,13 +212,6 @@ class _Client:
             finally:
                 self._protocol.give_up(call_id)
                 self._caller = 0
-
-    def _refuse_handler(self) -> None:
-        """:raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever."""
-        if self._lock.locked() and self._caller == threading.get_ident():
-            raise RuntimeError(
-                "this interrupts another call of the same client; a signal handler needs a client of its own"
-            )
 
     def _wait(self, call_id: int) -> bytes | Exception:
         """Return the outcome of the only call."""
@@ -207,7 +241,8 @@ class _Client:
             self._socket = connection if self.tls is None else self.tls.wrap_socket(connection)
             self._protocol.connected(monotonic())
         elif self._socket is None:
-            sleep(wait_s)
+            # Looked up now, since gevent may have replaced it after the import.
+            time.sleep(wait_s)
         elif self._unsent:
             self._socket.settimeout(wait_s)
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
@@ -219,9 +254,8 @@ class _Client:
             self._protocol.received(data, monotonic())
 
     def close(self) -> None:
-        self._refuse_handler()
-        _open_clients.discard(self)
-        with self._lock:
+        with self._turn():
+            self.is_closed = True
             self._protocol.close(monotonic())
             self._disconnect()
 
@@ -245,17 +279,11 @@ def _open(host: str, port: int, wait_s: float) -> socket.socket:
     raise problem
 
 
-_open_clients: weakref.WeakSet[_Client] = weakref.WeakSet()
+_unpickled_clients: dict[tuple[Any, ...], _Client] = {}
 
 
-def _forked() -> None:
-    """
-    Leave connections and sessions to the parent process.
-
-    Otherwise, the servers would take a command of one process for a repeated one of the other, and not carry it out.
-    """
-    for client in [*_open_clients]:
-        client.begin()
-
-
-os.register_at_fork(after_in_child=_forked)
+def _unpickled(*settings: Any) -> _Client:
+    """Return an open client. A pool unpickles one for each task, and these shouldn't each open a session."""
+    if settings not in _unpickled_clients or _unpickled_clients[settings].is_closed:
+        _unpickled_clients[settings] = _Client(*settings)
+    return _unpickled_clients[settings]

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import copy
+import copyreg
 import functools
 import inspect
 import os.path
@@ -28,7 +30,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from txraft.errors import CommandFailed, UpgradePending
+from txraft.errors import CommandFailed, UpgradePending, reduce_error
 from txraft.typed.encoding import MAX_DEPTH, Codec, exact, is_deep
 from txraft.typed.types import Description, describe
 
@@ -157,6 +159,9 @@ def _decode_error(method: Method, data: bytes) -> Exception:
             error = kind.__new__(kind, *arguments)
             built_in.__init__(error, *arguments)  # type: ignore[misc]
             vars(error).update(attributes)
+            if kind is not built_in and kind.__reduce__ is BaseException.__reduce__:
+                # `pickle` would call `kind(*arguments)`, and a process pool that can't unpickle an error hangs.
+                copyreg.dispatch_table.setdefault(kind, reduce_error)
             return _with_text(error)
         except Exception:
             pass  # The class refuses these arguments.
@@ -180,7 +185,9 @@ def _with_text(error: Exception) -> Exception:
         str(error)
     except Exception:
         kind = type(error)
-        error.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "__str__": Exception.__str__})
+        plain = copy.copy(error)
+        methods = {"__str__": Exception.__str__, "__reduce__": lambda _: (_with_text, (plain,))}
+        error.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, **methods})
     return error
 
 
