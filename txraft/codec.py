@@ -96,6 +96,8 @@ class Hello:
     knows_users: bool = False
     level: int = 0
     version: str = ""
+    wish: str = ""
+    receiver_incarnation: int = 0
 
 
 @attrs.frozen
@@ -300,6 +302,7 @@ _FIELDS: dict[type, tuple[str, _Encoder]] = {
             round=message.round,
             last_log_index=message.last_log_index,
             last_log_term=message.last_log_term,
+            voter_incarnation=message.voter_incarnation,
         ),
     ),
     PreVoteResponse: (
@@ -318,6 +321,7 @@ _FIELDS: dict[type, tuple[str, _Encoder]] = {
             last_log_index=message.last_log_index,
             last_log_term=message.last_log_term,
             told_by_leader=message.told_by_leader,
+            voter_incarnation=message.voter_incarnation,
         ),
     ),
     RequestVoteResponse: (
@@ -363,12 +367,14 @@ _DECODERS: dict[str, _Decoder] = {
         parsed.hint_term,
         parsed.lacks_room,
     ),
-    "pre_vote": lambda parsed: PreVote(parsed.term, parsed.round, parsed.last_log_index, parsed.last_log_term),
+    "pre_vote": lambda parsed: PreVote(
+        parsed.term, parsed.round, parsed.last_log_index, parsed.last_log_term, parsed.voter_incarnation
+    ),
     "pre_vote_response": lambda parsed: PreVoteResponse(
         parsed.term, parsed.round, parsed.granted, _decode_refusal(parsed)
     ),
     "request_vote": lambda parsed: RequestVote(
-        parsed.term, parsed.last_log_index, parsed.last_log_term, parsed.told_by_leader
+        parsed.term, parsed.last_log_index, parsed.last_log_term, parsed.told_by_leader, parsed.voter_incarnation
     ),
     "request_vote_response": lambda parsed: RequestVoteResponse(parsed.term, parsed.granted, _decode_refusal(parsed)),
     "timeout_now": lambda parsed: TimeoutNow(parsed.term),

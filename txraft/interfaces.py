@@ -265,13 +265,15 @@ class Identity:
     """
     The owner of a data directory.
 
-    :ivar cluster_id: the cluster's name and epoch; empty for a passive server that hasn't joined a cluster yet.
+    :ivar cluster_id: the cluster's id; empty for a server that belongs to no cluster yet.
     :ivar server_id: the server's id.
     :ivar incarnation: a random number that identifies the data directory. It is drawn when the directory is created.
     :ivar machine: the id of the state machine, see `txraft.core.machine_id`. Empty if it isn't known.
     :ivar knows_users: of another server: whether it can read log entries that change the cluster's users.
     :ivar level: of another server: which entries, fields and formats it understands.
     :ivar version: of another server: its release of txraft, such as "0.3.0"; empty if it is unknown.
+    :ivar wish: of a server without a cluster: a digest of its `servers`; empty if that list doesn't name it. None if
+        the transport doesn't pass it on. Then all servers are taken to have the same list.
     """
 
     cluster_id: str
@@ -281,6 +283,7 @@ class Identity:
     knows_users: bool = False
     level: Level = attrs.Factory(lambda self: stated_level(0, self.knows_users), takes_self=True)
     version: str = ""
+    wish: str | None = attrs.field(default=None, eq=False)
 
 
 @attrs.frozen

@@ -23,12 +23,13 @@ class HardState:
 
 @dataclass(slots=True)
 class PreVote:
-    """Ask whether the receiver would vote for the sender in `term`. Changes nothing there. Thesis §9.6."""
+    """Ask whether the receiver would grant a `RequestVote` in `term`. Changes nothing there. Thesis §9.6."""
 
     term: int
     round: int
     last_log_index: int
     last_log_term: int
+    voter_incarnation: int = 0
 
 
 class RefusalReason(IntEnum):
@@ -82,12 +83,15 @@ class RequestVote:
     Paper, Figure 2. `told_by_leader`: the leader is transferring its leadership to the sender.
 
     Then servers that still hear the leader may vote, too. Thesis §4.2.3.
+
+    `voter_incarnation` is the data directory that the sender's log names for the receiver; 0 if it names none.
     """
 
     term: int
     last_log_index: int
     last_log_term: int
     told_by_leader: bool = False
+    voter_incarnation: int = 0
 
 
 @dataclass(slots=True)
