@@ -20,6 +20,16 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft.errors": (),
     "txraft.defaults": ("txraft.core", "txraft.interfaces"),
     "txraft.framing": (),
+    "txraft.histogram": (),
+    "txraft.monitoring": (
+        "txraft.__version__",
+        "txraft.core",
+        "txraft.histogram",
+        "txraft.interfaces",
+        "txraft.monitoring",
+        "txraft.node",
+    ),
+    "txraft.logs": (),
     "txraft.passwords": (),
     "txraft.users": ("txraft.errors",),
     "txraft.net.tcp": ("txraft.net.addresses",),
@@ -41,6 +51,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.interfaces",
     ),
     "txraft.storage": (
+        "txraft.histogram",
         "txraft.storage",
         "txraft.interfaces",
         "txraft.errors",
@@ -66,6 +77,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.messages",
     ),
     "txraft.node": (
+        "txraft.histogram",
         "txraft.__version__",
         "txraft.defaults",
         "txraft.clock",
@@ -110,6 +122,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.users",
     ),
     "txraft.admin": (
+        "txraft.__version__",
+        "txraft.monitoring",
         "txraft.admin",
         "txraft.clock",
         "txraft.node",

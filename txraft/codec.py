@@ -43,6 +43,7 @@ from txraft.core.messages import (
     ReadIndexResponse,
     Refusal,
     RefusalReason,
+    Report,
     RequestVote,
     RequestVoteResponse,
     TimeoutNow,
@@ -348,6 +349,7 @@ _FIELDS: dict[type, tuple[str, _Encoder]] = {
         "read_index",
         lambda message: raft_pb2.ReadIndex(term=message.term, stream=message.stream, id=message.id),
     ),
+    Report: ("report", lambda message: raft_pb2.Report(payload=message.payload)),
     ReadIndexResponse: (
         "read_index_response",
         lambda message: raft_pb2.ReadIndexResponse(
@@ -380,6 +382,7 @@ _DECODERS: dict[str, _Decoder] = {
     "timeout_now": lambda parsed: TimeoutNow(parsed.term),
     "propose": _decode_propose,
     "proposed": _decode_proposed,
+    "report": lambda parsed: Report(parsed.payload),
     "read_index": lambda parsed: ReadIndex(parsed.term, parsed.stream, parsed.id),
     "read_index_response": lambda parsed: ReadIndexResponse(parsed.term, parsed.stream, parsed.id, parsed.index),
 }
@@ -405,7 +408,7 @@ def decode_message(payload: Payload, max_bytes: int = MAX_MESSAGE_BYTES) -> Mess
         - The runs follow the previous entry, and none has a later term than the message.
         - There aren't more runs and entries than a leader puts into `max_bytes`.
         - The term is at least 1. Only a refused PreVote may have term 0, from a server that has never had a term.
-        - The term is below `UNREACHABLE`.
+        - The term is below `UNREACHABLE`. A `Report` has no term.
     """
     envelope = _parse(raft_pb2.Envelope, payload)
     if envelope.group != 0:
@@ -415,6 +418,8 @@ def decode_message(payload: Payload, max_bytes: int = MAX_MESSAGE_BYTES) -> Mess
         raise ProtocolError("unknown message, perhaps from a later version of txraft")
     parsed = getattr(envelope, field)
     message = _decode_append_entries(parsed, max_bytes) if field == "append_entries" else _DECODERS[field](parsed)
+    if isinstance(message, Report):
+        return message
     if message.term == 0 and not (type(message) is PreVoteResponse and not message.granted):
         raise ProtocolError(f"{type(message).__name__} with term 0")
     if message.term >= UNREACHABLE:

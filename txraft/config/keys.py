@@ -252,6 +252,24 @@ class Config:
         "File with another secret, for monitoring. A request with this secret can read the status, but it can neither "
         "change anything nor read data. The same rules as for admin_token_file apply.",
     )
+    metrics_port: int | None = key(
+        PORT_OR_OFF,
+        "off",
+        "Port that serves only /livez, /readyz and /metrics, over plain HTTP and without a token. The admin HTTP has "
+        "them, too. Set it for probes that can't show a certificate, such as those of Kubernetes.",
+        section="Monitoring",
+    )
+    metrics_bind_ip: str | None = key(
+        IP_ADDRESS,
+        None,
+        "IP address on which metrics_port listens, if it differs from that of rpc_port. Anybody who can connect sees "
+        "the servers' addresses and the metrics, but no data.",
+    )
+    log_format: str = key(
+        one_of("text", "json"),
+        "text",
+        "How `twistd` writes this server's messages. json: one JSON object on each line, for a log collector.",
+    )
     manhole_port: int | None = key(
         PORT_OR_OFF,
         "off",

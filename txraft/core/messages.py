@@ -218,10 +218,17 @@ class ReadIndexResponse:
     index: int
 
 
-ClientMessage = Propose | Proposed | ReadIndex | ReadIndexResponse
-"""Messages about requests of clients. The node handles them, and not the core."""
+@dataclass(slots=True)
+class Report:
+    """How the sender is, for operators. Raft doesn't depend on it. `txraft.monitoring.reports` has the format."""
 
-CLIENT_MESSAGES = (Propose, Proposed, ReadIndex, ReadIndexResponse)
+    payload: bytes
+
+
+ClientMessage = Propose | Proposed | ReadIndex | ReadIndexResponse | Report
+"""Messages for clients and operators. The node handles them, and not the core."""
+
+CLIENT_MESSAGES = (Propose, Proposed, ReadIndex, ReadIndexResponse, Report)
 
 Message = (
     PreVote | PreVoteResponse | RequestVote | RequestVoteResponse | AppendEntries | AppendEntriesResponse | TimeoutNow

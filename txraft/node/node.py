@@ -31,7 +31,7 @@ from txraft.core.errors import InvalidMessage, UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, Log
 from txraft.core.membership import Contact, Membership
-from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message
+from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, RaftSettings
 from txraft.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.errors import (
@@ -66,13 +66,15 @@ from txraft.node.membership import (
     plan_change,
     sentence,
 )
+from txraft.node.meters import Meters
 from txraft.node.peer_disks import PeerDisks
 from txraft.node.pending import Proposals, Reads
+from txraft.node.reason import Check, Reason
 from txraft.node.session import Session, has_expired
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import Applier, State
-from txraft.node.status import NodeStatus, Phase, describe
+from txraft.node.status import NodeStatus, Phase, describe, reasons_of
 from txraft.node.timer import check_timer
 from txraft.node.timing import TimingLog
 from txraft.node.upgrades import Upgrades
@@ -103,12 +105,20 @@ class RaftNode(Service):
     :ivar failure: why this server has stopped by itself; None if it hasn't.
     :ivar query: asks the state machine, which may be outdated. `read` makes sure that it isn't.
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
+    :ivar checks: functions that tell what else is wrong with this server. Append yours.
+    :ivar on_report: called with the sender and the payload of each `Report` of another server.
     """
 
     _log = Logger()
     _reads_requested_of: Leader | None = None
     """The leadership of this server that was last asked to confirm reads."""
+    # What the last flush saw, to notice changes.
+    _role: object = None
+    _logged_leader: tuple[object, ...] = ()
     _logged_membership_index = -1
+    _peers: tuple[Contact, ...] | None = None
+    _peers_key: tuple[object, ...] = ()
+
     logins: Logins | None = None
 
     def __init__(
@@ -139,7 +149,10 @@ class RaftNode(Service):
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
-        self._proposals, self._reads = Proposals(), Reads()
+        self.checks: list[Check] = []
+        self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
+        self.meters = Meters(lambda: clock.seconds())  # The start replaces this method of a reactor.
+        self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self.watches = Watches(self, clock)
         self._forwarder = Forwarder(self, self._proposals, self._reads, transport, clock, rng)
         self._changes = PendingChanges(transport.link_status)
@@ -155,12 +168,7 @@ class RaftNode(Service):
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
-        # What the last flush saw, to notice changes.
-        self._role: object = None
-        self._logged_leader: tuple[object, ...] = ()
         self._logged_roles: set[str] = set()
-        self._peers: tuple[Contact, ...] | None = None
-        self._peers_key: tuple[object, ...] = ()
 
     # -- proposals
 
@@ -181,6 +189,7 @@ class RaftNode(Service):
         try:
             self.reserve(len(command), len(command), 1, forward)
         except Refusal as refusal:
+            self.meters.refused += 1
             return fail(refusal)
         return self._proposals.gather(command, EntryKind.COMMAND, forward)
 
@@ -200,6 +209,7 @@ class RaftNode(Service):
         try:
             self.reserve(sum(sizes), max(sizes), len(sizes), forward)
         except Refusal as refusal:
+            self.meters.refused += len(sizes)
             return fail(refusal)
         return self._proposals.gather_many(commands, forward=forward)
 
@@ -248,6 +258,7 @@ class RaftNode(Service):
         try:
             self.reserve(sum(map(len, entries)), longest, len(entries), forward)
         except Refusal as refusal:
+            self.meters.refused += len(entries)
             return fail(refusal)
         outcome = self._proposals.gather_many(entries, EntryKind.SESSION, forward)
         if forward:
@@ -397,10 +408,11 @@ class RaftNode(Service):
             raft = self._running_raft(max(map(len, requests), default=0))
             if not forward or raft.is_outside:
                 self.leadership()
+            if self._reads.count and self._reads.count + len(requests) > limit:
+                raise Overloaded("max_pending_reads", limit)
         except Refusal as refusal:
+            self.meters.reads_refused += len(requests)
             return fail(refusal)
-        if self._reads.count and self._reads.count + len(requests) > limit:
-            return fail(Overloaded("max_pending_reads", limit))
         self.arm_flush()
         return self._reads.add(requests, is_many, forward)
 
@@ -478,6 +490,10 @@ class RaftNode(Service):
     def status(self) -> NodeStatus:
         """Return what this server is doing and what is pending. Cheap. Works in every phase."""
         return describe(self, self._store.status(), self.snapshots.status(), self._transport)
+
+    def reasons(self) -> list[Reason]:
+        """Return each thing that blocks this server. `status` has only their sentences."""
+        return reasons_of(self, self._store.status(), self.snapshots.status(), self._transport)
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """
@@ -628,7 +644,7 @@ class RaftNode(Service):
         try:
             for message in messages:
                 if isinstance(message, CLIENT_MESSAGES):
-                    self._forwarder.receive(raft, sender, message)
+                    self._receive_for_node(raft, sender, message)
                 else:
                     raft.step(sender, message)
         except InvalidMessage as error:
@@ -639,6 +655,12 @@ class RaftNode(Service):
             # An armed flush comes at the end of this turn. It takes the gathered proposals along.
             if (raft.has_news or self._forwarder.has_sent) and not self._is_flush_armed:
                 self._flush(is_time_set=True)
+
+    def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
+        if isinstance(message, Report):
+            self.on_report(sender, message.payload)
+        else:
+            self._forwarder.receive(raft, sender, message)
 
     def _met_peer(self) -> None:
         """A handshake with another server is complete."""
@@ -846,6 +868,7 @@ class RaftNode(Service):
         if role not in self._logged_roles:
             self._logged_roles.add(role)
             self._peer_disks.note_leader()
+            self.meters.note_term(raft.term, role == "candidate", raft.leader_id is not None)
             leader_id = raft.leader_id or "none"
             self._log.info("{role} in term {term}, leader {leader}", role=role, term=raft.term, leader=leader_id)
 

@@ -19,6 +19,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
+from txraft.node.meters import Meters
 
 LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
@@ -54,7 +55,8 @@ def _deferred(waiter: _Waiter) -> Deferred[Any]:
     return waiter.deferred if isinstance(waiter, _Many) else waiter
 
 
-def _fail(waiter: _Waiter, error: Exception) -> None:
+def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
+    meters.proposals_failed(error, _count(waiter))
     _deferred(waiter).errback(error)
 
 
@@ -65,11 +67,14 @@ class Batch:
     :ivar size: the bytes that the commands take in the log.
     :ivar deadline: when to give up.
     :ivar after_index: if the other leader has appended the commands, they come after this entry.
+    :ivar began: when the first command arrived.
     """
 
-    __slots__ = ("after_index", "deadline", "runs", "size", "waiters")
+    __slots__ = ("_meters", "after_index", "began", "deadline", "runs", "size", "waiters")
 
-    def __init__(self, deadline: float) -> None:
+    def __init__(self, deadline: float, began: float = 0.0, meters: Meters | None = None) -> None:
+        self._meters = meters or Meters()
+        self.began = began
         self.after_index = 0
         self.deadline = deadline
         self.size = 0
@@ -101,7 +106,7 @@ class Batch:
         """Fail all proposals."""
         waiters, self.waiters = self.waiters, deque()
         for waiter in waiters:
-            _fail(waiter, error)
+            _fail(waiter, error, self._meters)
 
 
 class _Appended:
@@ -112,9 +117,13 @@ class _Appended:
     another server has appended them.
     """
 
-    __slots__ = ("deadline", "next_index", "term", "waiters")
+    __slots__ = ("_began", "_meters", "deadline", "next_index", "term", "waiters")
 
-    def __init__(self, first_index: int, term: int, waiters: deque[_Waiter], deadline: float = inf) -> None:
+    def __init__(
+        self, first_index: int, term: int, waiters: deque[_Waiter], began: float, meters: Meters, deadline: float = inf
+    ) -> None:
+        self._began = began
+        self._meters = meters
         self.next_index = first_index
         self.term = term
         self.waiters = waiters
@@ -128,6 +137,7 @@ class _Appended:
         """
         waiters, first_index = self.waiters, run.first_index
         at, stop = self.next_index - first_index, len(results)
+        start, waited_s = at, self._meters.seconds() - self._began
         while waiters and at < stop:
             waiter = waiters[0]
             if isinstance(waiter, _Many):
@@ -144,6 +154,7 @@ class _Appended:
                 at += 1
                 self.next_index = first_index + at
                 waiter.callback(results[at - 1])
+        self._meters.applied.add(waited_s, at - start)
 
     def end(self, why: str, kept_index: int) -> None:
         """Fail the proposals with an entry after `kept_index`."""
@@ -156,7 +167,7 @@ class _Appended:
             if index - 1 <= kept_index:
                 self.waiters.append(waiter)
             else:
-                _fail(waiter, OutcomeUnknown(first_index, why))
+                _fail(waiter, OutcomeUnknown(first_index, why), self._meters)
 
 
 class Proposals:
@@ -167,7 +178,10 @@ class Proposals:
     for them, so that they can be refused.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, meters: Meters | None = None) -> None:
+        self.meters = meters or Meters()
+        self._began = 0.0
+        """When the first of the gathered commands arrived."""
         self._kind = EntryKind.COMMAND
         self._commands: list[bytes] = []
         """The last gathered commands, all of `_kind`."""
@@ -189,6 +203,8 @@ class Proposals:
         """
         if kind is not self._kind:
             self._begin(kind)
+        if not self._gathered:
+            self._began = self.meters.seconds()
         self._commands.append(command)
         waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
         self._gathered.append(waiter)
@@ -200,6 +216,8 @@ class Proposals:
         """Add several commands to the next batch, next to each other. Fires with the list of their results."""
         if kind is not self._kind:
             self._begin(kind)
+        if not self._gathered:
+            self._began = self.meters.seconds()
         self._commands += commands
         waiter = _Many(len(commands), Deferred() if forward else OnlyHere())
         self._gathered.append(waiter)
@@ -247,7 +265,7 @@ class Proposals:
 
     def appended(self, first_index: int, term: int) -> None:
         """The batch is in the log, from `first_index` on."""
-        self._appended.append(_Appended(first_index, term, self._gathered))
+        self._appended.append(_Appended(first_index, term, self._gathered, self._began, self.meters))
         self._gathered = deque()
 
     def refuse_gathered(self, error: Exception) -> None:
@@ -255,7 +273,7 @@ class Proposals:
         waiters, self._gathered = self._gathered, deque()
         self.take_gathered()
         for waiter in waiters:
-            _fail(waiter, error)
+            _fail(waiter, error, self.meters)
 
     def take_for_leader(self, error: Exception, deadline: float, max_bytes: int) -> list[Batch]:
         """
@@ -277,15 +295,15 @@ class Proposals:
                 refused.append(waiter)
                 continue
             if not batches or batches[-1].size + size > max_bytes:
-                batches.append(Batch(deadline))
+                batches.append(Batch(deadline, self._began, self.meters))
             batches[-1].add(kind, part, (waiter,), size)
         for waiter in refused:
-            _fail(waiter, error)
+            _fail(waiter, error, self.meters)
         return batches
 
     def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
         """A leader has appended this batch to its log, from `first_index` on. `term` isn't below that of the others."""
-        self._appended.append(_Appended(first_index, term, batch.waiters, batch.deadline))
+        self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
     def expire(self, now: float) -> None:
         """Fail the proposals in other servers' logs whose deadline has passed."""
@@ -372,9 +390,10 @@ class _Read:
 class _ReadBatch:
     """The reads of one turn. `deadline` counts while this server doesn't lead."""
 
-    __slots__ = ("deadline", "reads")
+    __slots__ = ("began", "deadline", "reads")
 
-    def __init__(self, reads: Iterable[_Read], deadline: float) -> None:
+    def __init__(self, reads: Iterable[_Read], deadline: float, began: float = 0.0) -> None:
+        self.began = began
         self.reads = deque(reads)
         self.deadline = deadline
 
@@ -393,7 +412,8 @@ class Reads:
     :ivar last_id: the newest read id; 0 before the first one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, meters: Meters | None = None) -> None:
+        self._meters = meters or Meters()
         self.count = 0
         self.last_id = 0
         self._new: list[_Read] = []
@@ -422,7 +442,7 @@ class Reads:
         if not self._new:
             return None
         self.last_id += 1
-        self._asked[self.last_id], self._new = _ReadBatch(self._new, deadline), []
+        self._asked[self.last_id], self._new = _ReadBatch(self._new, deadline, self._meters.seconds()), []
         return self.last_id
 
     @property
@@ -484,6 +504,7 @@ class Reads:
         batch.reads.clear()
         for read in reads:
             self.count -= len(read.requests)
+            self._meters.reads_refused += len(read.requests)
             read.deferred.errback(error)
 
     def can_answer(self, applied_index: int) -> bool:
@@ -493,13 +514,16 @@ class Reads:
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
         """Answer the reads whose index is applied. Stop once `is_over` returns true, but answer at least one."""
         while self.can_answer(applied_index):
-            reads = self._confirmed[0][1].reads
+            batch = self._confirmed[0][1]
+            reads, answered = batch.reads, 0
             while reads:
                 read = reads.popleft()
                 self.count -= len(read.requests)
+                answered += len(read.requests)
                 read.answer(query)
                 if is_over():
                     break
+            self._meters.reads.add(self._meters.seconds() - batch.began, answered)
             if self._confirmed and not self._confirmed[0][1].reads:
                 self._confirmed.popleft()
             if is_over():

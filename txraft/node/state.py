@@ -177,7 +177,9 @@ class Applier:
                 began = self._clock.seconds()
                 results = self._state.apply(run)
                 if results:
-                    self._adapt(len(results), self._clock.seconds() - began)
+                    seconds = self._clock.seconds() - began
+                    self._adapt(len(results), seconds)
+                    self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)

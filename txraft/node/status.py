@@ -11,6 +11,7 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.interfaces import ITransport, StorageStatus
+from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.why import reasons
@@ -87,6 +88,7 @@ class NodeStatus:
     :ivar transfer_to: the server that this leader hands the leadership over to; None if there is none.
     :ivar waiting_for: a sentence for each thing that blocks this server; empty if it is healthy.
     :ivar failure: why this server has stopped by itself; empty if it hasn't.
+    :ivar comparison: the last comparison of the members' states.
     """
 
     server_id: str
@@ -108,6 +110,7 @@ class NodeStatus:
     snapshots: SnapshotsStatus
     waiting_for: tuple[str, ...]
     failure: str
+    comparison: ComparisonStatus = attrs.field(factory=ComparisonStatus)
 
 
 def describe(node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus, transport: ITransport) -> NodeStatus:

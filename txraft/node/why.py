@@ -7,6 +7,7 @@ The reasons follow from this server's own state. No other server is asked. Other
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
@@ -19,6 +20,7 @@ from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
 from txraft.interfaces import ITransport, StorageStatus
+from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.timing import late_heartbeats
@@ -65,6 +67,14 @@ def reasons(
     if raft.applied_index < min(raft.commit_index, raft.log.durable_index):
         what = _entries(raft.applied_index + 1, raft.commit_index)
         yield _waits("slow_machine", f"The state machine is behind: {what} committed but not applied yet.")
+    for check in node.checks:
+        yield from check()
+
+
+def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
+    """Yield a reason for each replica in quarantine, and one if no majority has the same state."""
+    for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
+        yield Reason("diverged", sentence, server_id, is_out=bool(server_id))
 
 
 def _waits(code: str, sentence: str, server_id: str = "") -> Reason:

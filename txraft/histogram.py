@@ -1,0 +1,32 @@
+"""Counts durations for metrics. The histogram of `prometheus_client` takes a lock, and only one value at a time."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+
+
+class Histogram:
+    """
+    Durations in buckets. Only one thread may add to it.
+
+    :ivar counts: how many durations were at most each of `BOUNDS_S`, and above the one before. The last count is of
+        those above all bounds.
+    """
+
+    __slots__ = ("counts", "sum_s")
+
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BOUNDS_S) + 1)
+        self.sum_s = 0.0
+
+    def add(self, seconds: float, count: int = 1) -> None:
+        """Count `count` things that took `seconds` each."""
+        self.counts[bisect_left(BOUNDS_S, seconds)] += count
+        self.sum_s += seconds * count
+
+    @property
+    def count(self) -> int:
+        """The number of durations."""
+        return sum(self.counts)

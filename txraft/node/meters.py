@@ -1,0 +1,54 @@
+"""What a server counts while it works. `txraft.monitoring` reads it. Each batch is counted once, not each command."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from txraft.errors import OutcomeUnknown
+from txraft.histogram import Histogram
+
+
+class Meters:
+    """
+    Counts since the start of a server. A leader also counts the commands that other servers pass on to it.
+
+    :ivar seconds: the server's clock.
+    :ivar applied: proposals that got their result, by the time since the first one of their batch arrived.
+    :ivar refused: proposals for which nothing was done.
+    :ivar unknown: proposals that failed with `OutcomeUnknown`.
+    :ivar reads: answered reads, by the time since the end of the turn in which they arrived.
+    :ivar applying: the time that the state machine took for each batch.
+    :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
+    :ivar leader_changes: terms in which this server has known a leader.
+    :ivar count_clients: returns how many clients are connected. The service for clients sets it.
+    """
+
+    def __init__(self, seconds: Callable[[], float] = float) -> None:
+        self.seconds = seconds
+        self.applied = Histogram()
+        self.refused = 0
+        self.unknown = 0
+        self.reads = Histogram()
+        self.reads_refused = 0
+        self.applying = Histogram()
+        self.campaigns = 0
+        self.leader_changes = 0
+        self.count_clients: Callable[[], int] | None = None
+        self._campaign_term = 0
+        self._led_term = 0
+
+    def proposals_failed(self, error: Exception, count: int) -> None:
+        """Count proposals that fail with `error`."""
+        if isinstance(error, OutcomeUnknown):
+            self.unknown += count
+        else:
+            self.refused += count
+
+    def note_term(self, term: int, is_candidate: bool, has_leader: bool) -> None:
+        """Count a campaign, and a leader, once for each term."""
+        if is_candidate and term > self._campaign_term:
+            self._campaign_term = term
+            self.campaigns += 1
+        if has_leader and term > self._led_term:
+            self._led_term = term
+            self.leader_changes += 1
