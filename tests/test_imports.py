@@ -18,6 +18,9 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft._proto": (),
     "txraft.clock": (),
     "txraft.errors": (),
+    "txraft.renamed": (),
+    "txraft.images": ("txraft.interfaces",),
+    "txraft.reference": ("txraft.config.reference",),
     "txraft.defaults": ("txraft.core", "txraft.interfaces"),
     "txraft.framing": (),
     "txraft.histogram": (),
@@ -77,6 +80,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.messages",
     ),
     "txraft.node": (
+        "txraft.renamed",
         "txraft.histogram",
         "txraft.__version__",
         "txraft.defaults",
@@ -122,6 +126,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.users",
     ),
     "txraft.admin": (
+        "txraft.renamed",
         "txraft.__version__",
         "txraft.monitoring",
         "txraft.admin",

@@ -135,6 +135,7 @@ def test_an_active_version_of_the_machine_is_no_proof_that_all_know_elapsed_time
     cluster.start()
     cluster.elect()
     cluster.crash("s1")
+    cluster.run(1)
     leader = cluster.elect()
     leader.propose(pack_set(b"k", b"v"))
     cluster.run(1)

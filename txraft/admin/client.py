@@ -43,6 +43,7 @@ from txraft.admin.problems import (
 from txraft.errors import NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
 from txraft.net.tcp import tune, why_lost, why_not_connected
+from txraft.renamed import also_takes
 
 Answer = dict[str, Any]
 """A JSON object."""
@@ -160,6 +161,11 @@ class AdminClient:
         self._show_progress = show_progress
         self._note = note
 
+    @property
+    def asked(self) -> str:
+        """The name of `last_asked` in release 0.1."""
+        return self.last_asked
+
     # -- look
 
     def status(self) -> Deferred[Answer]:
@@ -242,6 +248,7 @@ class AdminClient:
         """
         return Deferred.fromCoroutine(self._snapshot(server))
 
+    @also_takes(saving="download")
     def backup(self, download: Download, server: str | None = None) -> Deferred[None]:
         """
         Take a snapshot on a member and download it. It has every write that was acknowledged before the call.
@@ -446,6 +453,7 @@ class Asker:
         self._http = http
         self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
 
+    @also_takes(saving="download")
     def ask(
         self,
         server: str,

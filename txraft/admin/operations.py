@@ -85,6 +85,7 @@ class Operations:
             "members": self.members(),
             "incarnation": self.node.identity.incarnation,
             "uptime_s": uptime_s,
+            "hand_over_to": status["transfer_to"],
         }
 
     def members(self) -> list[Answer]:
@@ -120,7 +121,7 @@ class Operations:
 
         - `catching_up`: new servers, as `CatchingUp`;
         - `snapshots`: snapshots that this server is sending, as `TransferStatus`;
-        - `transfer_to`: the id of the next leader during a transfer, else None.
+        - `hand_over_to`: the id of the next leader during a transfer, else None.
         """
         status = self.node.status()
         sent = [transfer for transfer in status.snapshots.transfers if transfer.direction == "to"]

@@ -15,6 +15,7 @@ from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.why import reasons
+from txraft.renamed import also_takes
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode
@@ -75,6 +76,7 @@ class CatchingUp:
     match_index: int
 
 
+@also_takes(hand_over_to="transfer_to")
 @attrs.frozen
 class NodeStatus:
     """
@@ -111,6 +113,11 @@ class NodeStatus:
     waiting_for: tuple[str, ...]
     failure: str
     comparison: ComparisonStatus = attrs.field(factory=ComparisonStatus)
+
+    @property
+    def hand_over_to(self) -> str | None:
+        """The name of `transfer_to` in release 0.1."""
+        return self.transfer_to
 
 
 def describe(node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus, transport: ITransport) -> NodeStatus:

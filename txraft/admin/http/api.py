@@ -66,6 +66,7 @@ _STATUS = closed_object(
         "members": _MEMBERS,
         "incarnation": {"type": "integer"},
         "uptime_s": {"type": "number"},
+        "hand_over_to": {**_TEXT_OR_NONE, "description": "The name of `transfer_to` in release 0.1."},
     }
 )
 _ENTRY = closed_object(

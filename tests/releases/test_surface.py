@@ -1,0 +1,84 @@
+"""Nothing leaves the lists of public names, flags, keys, routes and JSON fields. See docs/promises.md."""
+
+from __future__ import annotations
+
+import pathlib
+import sys
+
+import pytest
+from processes import ROOT, run
+
+from tests.releases.surface import surface
+
+LISTS = sorted((pathlib.Path(__file__).parent / "surface").glob("*.txt"))
+
+
+def parameters(signature):
+    """Return the positional parameters and the others, each as its names and whether it is optional."""
+    positional, named = [], []
+    kind = positional
+    for word in filter(None, signature.strip("()").split(", ")):
+        if word.startswith("*"):
+            kind = named
+        if word not in ("*", "/"):
+            kind.append((set(word.rstrip("=").split("|")), word.endswith("=") or word.startswith("*")))
+    return positional, named
+
+
+def takes_all_calls(new, old):
+    """Return whether each call that fits the signature `old` fits `new`, with the same meaning."""
+    (old_positional, old_named), (positional, named) = parameters(old), parameters(new)
+    before, now = old_positional + old_named, positional + named
+    return (
+        len(old_positional) <= len(positional)
+        and all(was <= names for (was, _), (names, _) in zip(old_positional, positional, strict=False))
+        and all(any(was <= names for names, _ in now) for was, _ in before)
+        and all(is_optional or any(was <= names and not could for was, could in before) for names, is_optional in now)
+    )
+
+
+def broken(old_lines, lines):
+    today = dict(line.partition("(")[::2] for line in lines)
+    old = (line.partition("(")[::2] for line in old_lines)
+    return [
+        f"{name}({signature} is now ({today[name]}" if name in today else f"{name} is gone"
+        for name, signature in old
+        if name not in today or (signature and not takes_all_calls(today[name], signature))
+    ]
+
+
+@pytest.fixture(scope="module")
+def today():
+    return surface()
+
+
+@pytest.mark.parametrize("path", LISTS, ids=lambda path: path.stem)
+def test_everything_that_a_release_had_is_still_there(path, today):
+    lines = path.read_text().splitlines()
+    assert {line.split()[0] for line in lines} == {"python", "base", "flag", "key", "route"}
+    assert broken(lines, today) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_kept"),
+    [
+        ("f(a, b=)", "f(a, b=, c=)", True),
+        ("f(a, b)", "f(a, b=)", True),
+        ("f(*, a, b=)", "f(*, b=, c=, a)", True),
+        ("f(a, saving=)", "f(a, download|saving=)", True),
+        ("f(a, **more)", "f(a, b=, **more)", True),
+        ("f(a, b=)", "f(a, b)", False),
+        ("f(a, b=)", "f(a, c=, b=)", False),
+        ("f(a, b=)", "f(a, *, b=)", False),
+        ("f(a)", "f(b)", False),
+        ("f(a)", "f(a, b)", False),
+        ("f(a, **more)", "f(a)", False),
+        ("f(a)", "g(a)", False),
+    ],
+)
+def test_a_changed_signature_is_judged_by_the_calls_that_it_takes(old, new, is_kept):
+    assert (not broken([old], [new])) == is_kept
+
+
+def test_the_old_module_prints_the_reference(tmp_path):
+    assert run([sys.executable, "-m", "txraft.reference"], tmp_path).stdout == (ROOT / "raft.conf").read_text()
