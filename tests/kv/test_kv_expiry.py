@@ -145,10 +145,10 @@ class EndTests(SynchronousTestCase):
         self.ask("FLUSHALL")
         self.assertEqual((machine.expiring, machine.next_timer_ms), (0, None))
         steps = 0
-        while machine._dropped:
-            before = sum(map(len, machine._dropped))
+        while machine._garbage:
+            before = len(machine._garbage)
             self.ask("SET a 1")
-            self.assertLessEqual(before - sum(map(len, machine._dropped)), 2 * SLICE_KEYS)
+            self.assertLessEqual(before - len(machine._garbage), 2 * SLICE_KEYS)
             steps += 1
         self.assertGreater(steps, 10)
 

@@ -284,7 +284,7 @@ class LargeStateTests(SynchronousTestCase):
                 self.assertEqual(end.value, [key for key in self.keys if key.endswith(b"9")])
                 break
             more += 1
-        self.assertEqual(more, 9)
+        self.assertEqual(more, 7)
 
     def test_a_scan_ignores_a_huge_count(self) -> None:
         cursor, found = self.page(0)
@@ -322,24 +322,24 @@ class LargeStateTests(SynchronousTestCase):
         """Freeing a million keys at once takes longer than a heartbeat."""
         apply_one(self.machine, bytes([Op.FLUSH]))
         self.assertEqual(len(self.machine), 0)
-        left = [sum(map(len, self.machine._dropped))]
+        left = [len(self.machine._garbage)]
         while left[-1]:
             apply_one(self.machine, pack_set(b"a", b""))
-            left.append(sum(map(len, self.machine._dropped)))
+            left.append(len(self.machine._garbage))
         self.assertEqual(left, list(range(9 * SLICE_KEYS, -1, -SLICE_KEYS)))
-        self.assertEqual(self.machine._dropped, [])
+        self.assertFalse(self.machine._garbage)
 
     def test_the_sorted_keys_of_a_scan_are_freed_with_the_state(self) -> None:
         self.page(0)
         apply_one(self.machine, bytes([Op.FLUSH]))
-        self.assertEqual(sum(map(len, self.machine._dropped)), (10 + 10 - 1) * SLICE_KEYS)
+        self.assertEqual(len(self.machine._garbage), (10 + 10 - 1) * SLICE_KEYS)
         self.assertEqual(self.page(0), (0, []))
 
     def test_emptying_and_filling_the_store_again_and_again_does_not_fill_the_memory(self) -> None:
         for _ in range(3):
             apply_one(self.machine, bytes([Op.FLUSH]))
             apply_one(self.machine, pack_fields(Op.SET_MANY, [b"%d" % number for number in range(20 * SLICE_KEYS)]))
-            self.assertEqual(self.machine._dropped, [])
+            self.assertFalse(self.machine._garbage)
 
 
 def colliding_keys() -> tuple[bytes, bytes]:

@@ -43,6 +43,7 @@ unlink $s | unsubscribe | unwatch | wait 0 0 | watch $s | zadd $z 1 x | zcard $z
 zlexcount $z - + | zmscore $z m | zpopmax $z | zpopmin $z | zrange $z 0 -1 | zrangebylex $z - + | zrangebyscore $z 0 9
 zrank $z m | zrem $z m | zremrangebylex $z - + | zremrangebyrank $z 0 -1 | zremrangebyscore $z 0 9 | zrevrange $z 0 -1
 zrevrangebylex $z + - | zrevrangebyscore $z 9 0 | zrevrank $z m | zscan $z 0 | zscore $z m
+hrandfield $h | randomkey | sintercard 2 $set $other
 """
 """At least one request for each command. A `$` begins each key."""
 
@@ -151,7 +152,7 @@ def test_a_user_with_a_prefix_has_no_other_key_at_any_place(sample):
 def test_a_user_with_a_prefix_may_do_what_does_not_concern_all_keys(sample):
     _, client = filled(User("alice", HASH, prefix=b"a:"))
     reply = client.send(as_line(sample))
-    assert reply.startswith(b"-NOPERM") == (sample in ("flushall", "flushdb", "script flush")), reply
+    assert reply.startswith(b"-NOPERM") == (sample in ("flushall", "flushdb", "randomkey", "script flush")), reply
     assert b"SECRET" not in reply
     assert b"b:" not in reply
 

@@ -8,12 +8,16 @@ command does must never change, because servers carry out old logs again. The ol
 
 from __future__ import annotations
 
+import random
+from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterable, Sequence
 from enum import Enum
+from itertools import accumulate, chain, compress
 from typing import Any
 
 import attrs
 
+from txraft.kv.containers import Hash, PlainSet
 from txraft.kv.glob import MAX_PATTERN_BYTES, glob_matcher
 from txraft.kv.values import NOT_AN_INTEGER, SYNTAX_ERROR, Keyspace, Refused, parse_integer
 
@@ -54,12 +58,17 @@ def counts_of(arity: int, most: int) -> range:
     return range(arity, arity + 1) if arity > 0 else range(-arity, most + 1)
 
 
+COUNTED_KEYS = (2, -1, 1)
+"""For `Call.keys`: the first argument says how many keys follow it."""
+
+
 @attrs.frozen
 class Call:
     """
     One command. `function` gets what `given` says, then the arguments without the name. See `Command` for the rest.
 
-    The function returns the result, or raises `CallRefused` or `WrongType` before it changes anything.
+    The function returns the result, or raises `CallRefused` or `WrongType` before it changes anything. `grows` says
+    that the command may add data, so it is refused while the state is at its limit.
     """
 
     name: str
@@ -69,6 +78,7 @@ class Call:
     keys: tuple[int, int, int] = (1, 1, 1)
     given: Given = Given.NOTHING
     since: int = 2
+    grows: bool = False
 
     def accepts(self, arguments: Sequence[bytes]) -> bool:
         """Return whether `arguments`, which include what is `given`, have a valid number."""
@@ -101,6 +111,81 @@ def in_slices(count: int, part: Callable[[slice], Iterable[Any]], make: Callable
     return steps()
 
 
+SLICE_BYTES = 32 * 1024
+"""How much text is compared with a pattern in one step."""
+
+
+Pick = Callable[[int], Iterable[bytes]]
+
+
+def matching(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> Steps:
+    """Return the texts that match, or all that `pick` makes of their places. A short search has no step."""
+    found: list[bytes] = []
+    start = 0
+    while start < len(texts):
+        if start:
+            yield
+        some = texts[start : start + SLICE_MEMBERS // 2]
+        some = some[: bisect_left(list(accumulate(map(len, some))), SLICE_BYTES) + 1]
+        if pick is None:
+            found += filter(matches, some)
+        else:
+            found += chain.from_iterable(map(pick, compress(range(start, start + len(some)), map(matches, some))))
+        start += len(some)
+    return found
+
+
+def begun(steps: Steps) -> object:
+    """Take the first step. Return the result if that was all, or else the other steps."""
+    try:
+        next(steps)
+    except StopIteration as end:
+        return end.value
+    return steps
+
+
+def scanned(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> object:
+    """Return the result of HSCAN, SSCAN or ZSCAN, or the `Steps` to it. See `matching`."""
+
+    def steps() -> Steps:
+        return [b"0", (yield from matching(texts, matches, pick))]
+
+    return begun(steps())
+
+
+def draw_from(seed: bytes) -> Callable[[], float]:
+    """Return a source of numbers from 0 to below 1. Only `random` gives the same in all versions of Python."""
+    return random.Random(int.from_bytes(seed)).random
+
+
+MAX_REPEATED = 100_000
+
+
+def choose(members: Hash | PlainSet, count: int, seed: bytes) -> list[bytes]:
+    """
+    Return `count` different members in a random order, or all members in their own order. All servers choose the same.
+
+    A negative count allows the same member several times.
+
+    :raises CallRefused: the count is too far below 0.
+    """
+    size, draw = len(members), draw_from(seed)
+    if count >= size or not size:
+        return list(members)
+    if count < -MAX_REPEATED:
+        raise CallRefused(Refused(b"ERR value is out of range, must be at least -%d" % MAX_REPEATED))
+    if count < 0:
+        return members.at([int(draw() * size) for _ in range(-count)])
+    # The first steps of a Fisher-Yates shuffle, which stores only the places that it has swapped.
+    places: list[int] = []
+    swapped: dict[int, int] = {}
+    for place in range(count):
+        other = place + int(draw() * (size - place))
+        places.append(swapped.get(other, other))
+        swapped[other] = swapped.get(place, place)
+    return members.at(places)
+
+
 def integer(text: bytes, error: Refused = NOT_AN_INTEGER) -> int:
     """
     Return the integer in `text`.
@@ -113,7 +198,10 @@ def integer(text: bytes, error: Refused = NOT_AN_INTEGER) -> int:
     return number
 
 
-def count_of(text: bytes) -> int:
+_NEGATIVE = Refused(b"ERR value is out of range, must be positive")
+
+
+def count_of(text: bytes, error: Refused = _NEGATIVE) -> int:
     """
     Return the integer in `text`, which says how many members to take.
 
@@ -121,7 +209,7 @@ def count_of(text: bytes) -> int:
     """
     number = parse_integer(text)
     if number is None or number < 0:
-        raise CallRefused(Refused(b"ERR value is out of range, must be positive"))
+        raise CallRefused(error)
     return number
 
 

@@ -20,7 +20,7 @@ from typing import Any
 import attrs
 
 from txraft.kv import expiry, hashes, objects, scripts, sets, sorted_sets, strings
-from txraft.kv.calls import Access, Call, CallRefused, Given, check_cursor, counts_of
+from txraft.kv.calls import COUNTED_KEYS, Access, Call, CallRefused, Given, check_cursor, counts_of
 from txraft.kv.connection import (
     WRONG_DATABASE,
     Arguments,
@@ -116,6 +116,13 @@ class Command:
     @counts.default
     def _counts(self) -> range:
         return counts_of(self.arity, MAX_ARGUMENTS)
+
+    def keys_in(self, arguments: Arguments) -> Arguments:
+        """Return the keys of a request with a valid number of arguments."""
+        first, last, step = self.keys
+        if self.keys == COUNTED_KEYS:
+            last = first + max(parse_integer(arguments[first - 1]) or 0, 0) - 1
+        return arguments[first : last + 1 or None : step] if first else ()
 
 
 def find_command(name: bytes, version: int = VERSION) -> Command | None:
@@ -341,7 +348,7 @@ def _command_of(call: Call) -> Command:
 
     def encode(limits: Limits, arguments: Arguments) -> bytes:
         check_keys(limits, arguments[keys])
-        check_value(limits, max(arguments[1:], key=len))
+        check_value(limits, max(arguments[1:], key=len, default=b""))
         if call.given is Given.NOTHING:
             return pack_fields(op, [name, *arguments[1:]])
         given = limits.draw_seed() if call.given is Given.SEED else b"%d" % limits.value_bytes
@@ -359,10 +366,12 @@ def _command(session: Session, arguments: Arguments) -> object:
 
 
 def _describe_table(arguments: Arguments) -> object:
-    """COMMAND [COUNT | LIST | DOCS [name...] | INFO [name...]]."""
+    """COMMAND [COUNT | LIST | DOCS [name...] | INFO [name...] | GETKEYS command [argument...]]."""
     if len(arguments) == 1:
         return [_described(command) for command in _TABLE]
     subcommand, names = arguments[1].upper(), arguments[2:]
+    if subcommand == b"GETKEYS":
+        return _keys_of_request(names) if names else wrong_arity("command|getkeys")
     if subcommand == b"INFO":
         wanted = map(find_command, names) if names else _TABLE
         return [_described(command) if command else None for command in wanted]
@@ -376,10 +385,28 @@ def _describe_table(arguments: Arguments) -> object:
     return len(_TABLE) if subcommand == b"COUNT" else [command.name.encode() for command in _TABLE]
 
 
+def _keys_of_request(arguments: Arguments) -> object:
+    command = find_command(arguments[0])
+    if command is None:
+        return Refused(b"ERR Invalid command specified")
+    is_script = command.name.startswith("eval")
+    if not command.keys[0] and not is_script:
+        return Refused(b"ERR The command has no key arguments")
+    if len(arguments) not in command.counts:
+        return Refused(b"ERR Invalid number of arguments specified for command")
+    if is_script:
+        count = parse_integer(arguments[2]) or 0
+        return list(arguments[3 : 3 + count]) if 0 <= count <= len(arguments) - 3 else []
+    return list(command.keys_in(arguments)) or Refused(b"ERR Invalid arguments specified for command")
+
+
 def _described(command: Command) -> Sequence[object]:
     flags = _FLAGS[command.kind]
+    keys = command.keys
+    if keys == COUNTED_KEYS:
+        flags, keys = [*flags, b"movablekeys"], (0, 0, 0)
     words = [Status(flag) for flag in flags]
-    return [command.name.encode(), command.arity, words, *command.keys, [], [], [], []]
+    return [command.name.encode(), command.arity, words, *keys, [], [], [], []]
 
 
 _FLAGS = {

@@ -238,9 +238,9 @@ CALLS = (
     Call("ttl", 2, Access.READ, _remaining(b"EX")),
 )
 
-SETEX = Call("setex", 4, Access.WRITE, _setex("setex", b"EX"))
-PSETEX = Call("psetex", 4, Access.WRITE, _setex("psetex", b"PX"))
+SETEX = Call("setex", 4, Access.WRITE, _setex("setex", b"EX"), grows=True)
+PSETEX = Call("psetex", 4, Access.WRITE, _setex("psetex", b"PX"), grows=True)
 """These two are only for wrong times and very long ones. `Op.SET_EXPIRING` is quicker."""
 
-SET_WITH_OPTIONS = Call("set if", -4, Access.WRITE, _set_with_options)
+SET_WITH_OPTIONS = Call("set if", -4, Access.WRITE, _set_with_options, grows=True)
 """SET with options that `Op.SET_WITH` doesn't have. Clients can't send this name."""

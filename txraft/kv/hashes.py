@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from itertools import chain
+from collections.abc import Sequence
 
-from txraft.kv.calls import Access, Call, CallRefused, in_slices, integer, scan_filter
-from txraft.kv.decimals import add_decimals
+from txraft.kv.calls import Access, Call, CallRefused, Given, choose, integer, scan_filter, scanned
+from txraft.kv.containers import Hash
+from txraft.kv.decimals import add_decimals, parse_decimal
 from txraft.kv.values import (
     MAX_INTEGER,
     MIN_INTEGER,
     NOT_A_FLOAT,
+    SYNTAX_ERROR,
     WOULD_OVERFLOW,
-    Hash,
     Keyspace,
+    PairsResult,
     Refused,
     parse_integer,
     parse_score,
@@ -35,7 +36,7 @@ def _add_pairs(keys: Keyspace, arguments: Sequence[bytes], name: str, event: byt
         raise CallRefused(wrong_arity(name))
     fields = keys.to_change(key, Hash)
     before = len(fields)
-    fields.update(zip(pairs[::2], pairs[1::2], strict=True))
+    fields.put_all(zip(pairs[::2], pairs[1::2], strict=True))
     keys.changed(key, fields, event)
     return len(fields) - before
 
@@ -91,7 +92,7 @@ def _hstrlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _hdel(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, *names = arguments
     fields = keys.to_change(key, Hash)
-    removed = sum(fields.pop(name, None) is not None for name in names)
+    removed = fields.remove_all(names)
     if removed:
         keys.changed(key, fields, b"hdel")
     return removed
@@ -112,12 +113,16 @@ def _hincrby(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _hincrbyfloat(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, field, amount = arguments
     # Redis checks the amount first here, but last in INCRBYFLOAT.
-    score = parse_score(amount)
-    if score is None:
+    if keys.version >= 3:
+        is_infinite = parse_decimal(amount, NOT_A_FLOAT, keys.version) is None
+    elif (score := parse_score(amount)) is None:
         return NOT_A_FLOAT
-    if math.isinf(score):
+    else:
+        is_infinite = math.isinf(score)
+    if is_infinite:
         return Refused(b"ERR value is NaN or Infinity")
-    new = add_decimals(_fields(keys, key).get(field, b"0"), amount, Refused(b"ERR hash value is not a float"))
+    old = _fields(keys, key).get(field, b"0")
+    new = add_decimals(old, amount, Refused(b"ERR hash value is not a float"), keys.version)
     _add_pairs(keys, (key, field, new), "hincrbyfloat", b"hincrbyfloat")
     return new
 
@@ -126,11 +131,20 @@ def _hscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
     fields = _fields(keys, arguments[0])
     names, values = list(fields), list(fields.values())
+    return scanned(names, matches, lambda place: (names[place], values[place]))
 
-    def matching(part: slice) -> Iterator[bytes]:
-        return chain.from_iterable(pair for pair in zip(names[part], values[part], strict=True) if matches(pair[0]))
 
-    return in_slices(len(names), matching, lambda found: [b"0", found])
+def _hrandfield(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    """HRANDFIELD key [count [WITHVALUES]]"""
+    seed, key, *options = arguments
+    count = integer(options[0]) if options else 1
+    if len(options) > 2 or (len(options) == 2 and options[1].upper() != b"WITHVALUES"):
+        return SYNTAX_ERROR
+    fields = _fields(keys, key)
+    chosen = choose(fields, count, seed)
+    if not options:
+        return chosen[0] if chosen else None
+    return PairsResult((name, fields[name]) for name in chosen) if len(options) == 2 else chosen
 
 
 CALLS = (
@@ -138,15 +152,16 @@ CALLS = (
     Call("hexists", 3, Access.READ, _hexists),
     Call("hget", 3, Access.READ, _hget),
     Call("hgetall", 2, Access.READ, _hgetall),
-    Call("hincrby", 4, Access.WRITE, _hincrby),
-    Call("hincrbyfloat", 4, Access.WRITE, _hincrbyfloat),
+    Call("hincrby", 4, Access.WRITE, _hincrby, grows=True),
+    Call("hincrbyfloat", 4, Access.WRITE, _hincrbyfloat, grows=True),
     Call("hkeys", 2, Access.READ, _hkeys),
     Call("hlen", 2, Access.READ, _hlen),
     Call("hmget", -3, Access.READ, _hmget),
-    Call("hmset", -4, Access.WRITE, _hmset),
+    Call("hmset", -4, Access.WRITE, _hmset, grows=True),
+    Call("hrandfield", -2, Access.READ, _hrandfield, given=Given.SEED, since=3),
     Call("hscan", -3, Access.READ, _hscan),
-    Call("hset", -4, Access.WRITE, _hset),
-    Call("hsetnx", 4, Access.WRITE, _hsetnx),
+    Call("hset", -4, Access.WRITE, _hset, grows=True),
+    Call("hsetnx", 4, Access.WRITE, _hsetnx, grows=True),
     Call("hstrlen", 3, Access.READ, _hstrlen),
     Call("hvals", 2, Access.READ, _hvals),
 )

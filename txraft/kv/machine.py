@@ -50,12 +50,14 @@ from txraft.interfaces import (
     SnapshotWay,
 )
 from txraft.kv import expiry, hashes, objects, scripts, sets, sorted_sets, strings
-from txraft.kv.calls import Access, Call, CallRefused, Steps
+from txraft.kv.calls import Access, Call, CallRefused, Steps, begun, matching
+from txraft.kv.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
 from txraft.kv.deadlines import TELL_MS, Deadlines
 from txraft.kv.fields import CorruptCommand, pack_fields, unpack_fields
 from txraft.kv.glob import glob_matcher
-from txraft.kv.snapshots import Restoring, chunks_of, parts_of_scripts, parts_of_times
+from txraft.kv.snapshots import Restoring, chunks_of, parts_of_limit, parts_of_scripts, parts_of_times
 from txraft.kv.values import (
+    KEY_BYTES,
     MAX_INTEGER,
     MAX_WATCHED,
     MIN_INTEGER,
@@ -98,6 +100,7 @@ class Op(IntEnum):
     TRANSACTION = 11  # fields: see `pack_transaction`
     UPGRADE = 12  # one byte: the version of the machine that is in force from now on
     SET_EXPIRING = 13  # key, rest = uint64, after how many ms the key expires, then the value
+    LIMIT = 14  # uint64: `kv_max_state_bytes` from now on; 0 is no limit
 
 
 LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
@@ -214,6 +217,11 @@ def unpack_append(command: bytes) -> tuple[bytes, bytes, int]:
     return key, rest[_LENGTH.size :], _LENGTH.unpack_from(rest)[0]
 
 
+def pack_limit(max_bytes: int) -> bytes:
+    """Return a command that sets the limit of the state. 0 is no limit."""
+    return bytes([Op.LIMIT]) + _INDEX.pack(max_bytes)
+
+
 def pack_scan(cursor: int, count: int, pattern: bytes, kind: bytes = b"") -> bytes:
     """Return a SCAN query. `cursor` is a uint64, and `count` a uint32. An empty `kind` means all types."""
     return bytes([Query.SCAN]) + _SCAN.pack(cursor, count) + pack_fields(Query.SCAN, [pattern, kind])
@@ -265,13 +273,8 @@ def finish(steps: Steps) -> object:
 
 def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
     """Return the keys that match `pattern` and haven't ended."""
-    matches = glob_matcher(pattern)
-    found: list[bytes] = []
-    for start in range(0, len(keys), SLICE_KEYS):
-        matching = filter(matches, keys[start : start + SLICE_KEYS])
-        found += [key for key in matching if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else matching
-        yield
-    return found
+    found = yield from matching(keys, glob_matcher(pattern))
+    return [key for key in found if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else found
 
 
 def _sorted_by_crc(keys: Sequence[bytes]) -> Steps:
@@ -316,6 +319,20 @@ _CALLS: dict[bytes, Call] = {
 }
 
 
+_GROWING = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_MANY, Op.INCREMENT, Op.APPEND, Op.SET_EXPIRING))
+
+
+def _grows(command: bytes) -> bool:
+    """Return whether a command may add data, or a transaction has one that may. A script is judged as it runs."""
+    if command[:1] != bytes([Op.TRANSACTION]):
+        return _is_growing(command)
+    return any(_is_growing(field[1:]) for field in unpack_fields(command) if field[:1] == _COMMAND)
+
+
+def _is_growing(command: bytes) -> bool:
+    return _CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
+
+
 @implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore)
 class KeyValueMachine(Keyspace):
     """
@@ -340,10 +357,6 @@ class KeyValueMachine(Keyspace):
         # For SCAN: all keys at an index, sorted by CRC. And those that are being sorted, for a later index.
         self._order: tuple[int, list[bytes]] | None = None
         self._sorting: tuple[int, Steps] | None = None
-        # Dicts and lists of states that were replaced. Freeing a million keys at once takes longer than a heartbeat.
-        self._dropped: list[Any] = []
-        # How many keys there were when a part of that was freed last.
-        self._freed_at = 0
         self.read_elapsed_ms: Callable[[], int] = lambda: 0
         self.on_restored: Callable[[], None] = lambda: None
         # Whether a query has looked at the server's own clock since the last command. True until time is counted.
@@ -374,8 +387,26 @@ class KeyValueMachine(Keyspace):
         :raises WrongVersion: this server doesn't know that version.
         """
         check_version(command[1])
+        if self.version == 1 and command[1] >= 3 and not self._state:
+            # The cluster is new.
+            self.max_bytes = DEFAULT_MAX_BYTES
         self._use_version(max(self.version, command[1]))
         return True
+
+    def _limit(self, command: bytes) -> object:
+        if len(command) != 1 + _INDEX.size:
+            return CORRUPT
+        [self.max_bytes] = _INDEX.unpack_from(command, 1)
+        return True
+
+    def metrics(self) -> dict[str, float]:
+        """Return figures for monitoring."""
+        return {
+            "keys": len(self),
+            "expiring_keys": self.expiring,
+            "state_bytes": self.used_bytes,
+            "max_state_bytes": self.max_bytes,
+        }
 
     def _use_version(self, version: int) -> None:
         """Carry out the commands of this version, and skip later ones, as servers that don't know them do."""
@@ -402,7 +433,7 @@ class KeyValueMachine(Keyspace):
             return
         self._clock.tell(time_ms, elapsed_ms)
         for key in self._deadlines.take_ended(self._clock.now_ms) if self._deadlines else ():
-            del self._state[key]
+            self._discard(self._pop(key))
             if self.notify is not None:
                 self.notify(b"expired", key)
             if self._watched:
@@ -438,15 +469,28 @@ class KeyValueMachine(Keyspace):
         self._batch = (first_index, results)
         for command in commands:
             try:
-                results.append(appliers[command[0]](self, command))
+                if self.used_bytes > self.max_bytes > 0:
+                    results.append(self._apply_when_full(command))
+                else:
+                    results.append(appliers[command[0]](self, command))
             except WrongType:
                 results.append(WRONG_TYPE)
             except (CorruptCommand, LookupError):
                 results.append(CORRUPT)
-        if self._dropped:
-            self._free_slice()
+        if self._garbage:
+            self.free_slice()
         self.applied_index = first_index + len(commands) - 1
         return results
+
+    def _apply_when_full(self, command: bytes) -> object:
+        """Apply an entry while the state is above its limit. For the commands of a script, see `carry_out`."""
+        if _grows(command):
+            return ABORTED_OUT_OF_MEMORY if command[0] == Op.TRANSACTION else OUT_OF_MEMORY
+        self.is_full = True
+        try:
+            return self._appliers[command[0]](self, command)
+        finally:
+            self.is_full = False
 
     def query(self, request: bytes) -> object:
         """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
@@ -463,10 +507,12 @@ class KeyValueMachine(Keyspace):
         # This is `unpack_keyed` and `put` without the calls, as each server carries out each SET.
         stop = 5 + _LENGTH.unpack_from(command, 1)[0] if len(command) >= 5 else 0
         key, value = command[5:stop], command[stop:]
-        if not 5 <= stop <= len(command) or self.notify is not None:
+        old = self._state.get(key)
+        if not 5 <= stop <= len(command) or self.notify is not None or not (old is None or type(old) is bytes):
             self.put(*unpack_keyed(command), b"set")
             return True
         self._state[key] = value
+        self.used_bytes += KEY_BYTES + len(key) + len(value) if old is None else len(value) - len(old)
         if self._watched:
             self._watched.pop(key, None)
         if self._deadlines:
@@ -479,7 +525,7 @@ class KeyValueMachine(Keyspace):
             self.put(key, value, b"set")
             self.set_end(key, self.now_ms + expires_ms, b"expire")
             return True
-        self._state[key] = value
+        self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
         self._deadlines.set(key, self.now_ms + expires_ms)
@@ -506,21 +552,12 @@ class KeyValueMachine(Keyspace):
         fields = unpack_fields(command)
         if len(fields) % 2:
             return CORRUPT
-        if self.notify is not None:
-            for key, value in zip(fields[::2], fields[1::2], strict=True):
-                self.put(key, value, b"set")
-            return True
-        self._state.update(zip(fields[::2], fields[1::2], strict=True))
-        if self._watched:
-            for key in fields[::2]:
-                self._watched.pop(key, None)
-        if self._deadlines:
-            for key in fields[::2]:
-                self._deadlines.drop(key)
+        for key, value in zip(fields[::2], fields[1::2], strict=True):
+            self.put(key, value, b"set")
         return True
 
     def _delete(self, command: bytes) -> object:
-        return sum(self.remove(key) is not None for key in unpack_fields(command))
+        return sum(map(self.remove, unpack_fields(command)))
 
     def _increment(self, command: bytes) -> object:
         key, amount = unpack_increment(command)
@@ -543,9 +580,9 @@ class KeyValueMachine(Keyspace):
         return len(old) + len(addition)
 
     def _flush(self, command: bytes) -> object:
-        for key in [key for key in self._watched if key in self._state]:
+        for key in self._watched.keys() & self._state.keys():
             del self._watched[key]
-        self._replace_state({}, Deadlines())
+        self._replace_state({}, Deadlines(), 0)
         return True
 
     def _call(self, request: bytes, access: Access) -> object:
@@ -583,7 +620,7 @@ class KeyValueMachine(Keyspace):
             if self.notify is not None:
                 self.notify(b"expired", key)
             self._deadlines.drop(key)
-            del self._state[key]
+            self._discard(self._pop(key))
             self._watched.pop(key, None)
 
     def _transaction(self, command: bytes) -> object:
@@ -604,6 +641,10 @@ class KeyValueMachine(Keyspace):
         try:
             if request[0] in _NOT_IN_OTHERS[is_command]:
                 return CORRUPT
+            if is_command and self.is_full:
+                if _grows(request):
+                    return OUT_OF_MEMORY
+                self.is_full = self.used_bytes > hard_limit(self.max_bytes)
             result = (self._appliers if is_command else self._QUERIES)[request[0]](self, request)
             return finish(result) if isinstance(result, GeneratorType) else result
         except WrongType:
@@ -611,34 +652,15 @@ class KeyValueMachine(Keyspace):
         except (CorruptCommand, LookupError):
             return CORRUPT
 
-    def _replace_state(self, state: dict[bytes, Any], deadlines: Deadlines) -> None:
-        if self._state:
-            self._dropped += [self._state, *([self._deadlines, *self._deadlines.runs] if self._deadlines else [])]
-        if self._order is not None:
-            self._dropped.append(self._order[1])
-            self._order = None
-        self._state, self._deadlines, self._freed_at = state, deadlines, len(state)
+    def _replace_state(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int) -> None:
+        parts = [self._state, self._deadlines, *self._deadlines.runs, self._order[1] if self._order else []]
+        self._garbage.add(parts, self.used_bytes, used_bytes)
+        self._state, self._deadlines, self.used_bytes, self._order = state, deadlines, used_bytes, None
 
-    def _free_slice(self) -> None:
-        """
-        Free some of the memory of dropped states. Each call of `apply` does this.
-
-        A key may be in four collections. So this frees at least as much as new keys need, and clients that empty and
-        fill the store again and again can't fill the memory.
-        """
-        added, self._freed_at = len(self._state) - self._freed_at, len(self._state)
-        left = max(SLICE_KEYS, 4 * added)
-        while left > 0 and self._dropped:
-            dropped = self._dropped[-1]
-            count = min(len(dropped), left)
-            if isinstance(dropped, dict):
-                for _ in range(count):
-                    dropped.popitem()
-            else:
-                del dropped[len(dropped) - count :]
-            left -= count
-            if not dropped:
-                self._dropped.pop()
+    def free_slice(self) -> bool:
+        """Free some of the memory of removed values. Each call of `apply` does this. Return whether more is left."""
+        self._garbage.free(self.used_bytes)
+        return bool(self._garbage)
 
     def _get(self, request: bytes) -> object:
         key = request[1:]
@@ -665,8 +687,7 @@ class KeyValueMachine(Keyspace):
 
     def _keys(self, request: bytes) -> object:
         deadlines = self._deadlines.copy() if self._has_ended else {}
-        steps = _matching(list(self._state), request[1:], deadlines, self.now_ms)
-        return steps if len(self._state) > SLICE_KEYS else finish(steps)
+        return begun(_matching(list(self._state), request[1:], deadlines, self.now_ms))
 
     def _scan(self, request: bytes) -> object:
         """
@@ -686,23 +707,23 @@ class KeyValueMachine(Keyspace):
             # Not a cursor of this store.
             began = now
         steps = self._scan_since(began, cursor & (2**_HASH_BITS - 1), min(max(count, 1), SLICE_KEYS), pattern, kind)
-        return steps if len(self._state) > SLICE_KEYS and self._order_since(began) is None else finish(steps)
+        return begun(steps)
 
     def _scan_since(self, began: int, position: int, count: int, pattern: bytes, kind: bytes) -> Steps:
         while (order := self._order_since(began)) is None:
             self._sort_slice()
-            yield
-            self._look_at_clock()
+            if len(self._state) > SLICE_KEYS:
+                yield
+                self._look_at_clock()
         start = bisect_left(order, position, key=crc32)
         stop = start + count
         if stop < len(order):
             stop = bisect_right(order, crc32(order[stop - 1]), lo=stop - 1, key=crc32)
         following = b"%d" % (began << _HASH_BITS | crc32(order[stop])) if stop < len(order) else b"0"
-        matches = glob_matcher(pattern)
-        found = [key for key in order[start:stop] if self.holds(key) and matches(key)]
+        found = list(filter(self.holds, order[start:stop]))
         if kind:
             found = [key for key in found if type_name(self._state[key]) == kind]
-        return [following, found]
+        return [following, (yield from matching(found, glob_matcher(pattern)))]
 
     def _order_since(self, began: int) -> list[bytes] | None:
         """Return all keys at index `began` or later, sorted by CRC, or None if they must be sorted first."""
@@ -729,11 +750,13 @@ class KeyValueMachine(Keyspace):
     def image(self) -> Iterator[bytes]:
         """See `ISnapshotImage`. Cost: a copy of the dict. Collections are copied later, before they change."""
         self._images += 1
-        return self._chunks(self._state.copy(), self._watched.copy())
+        chunks = self._chunks(self._state.copy(), self._watched.copy())
+        self._garbage.images.add(chunks)
+        return chunks
 
     def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
         times = parts_of_times(attrs.evolve(self._clock), self._deadlines.pairs())
-        others = chain(times, parts_of_scripts(list(self.scripts.values())))
+        others = chain(times, parts_of_scripts(list(self.scripts.values())), parts_of_limit(self.max_bytes))
         return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:
@@ -750,7 +773,8 @@ class KeyValueMachine(Keyspace):
     def _restored(self, restored: Restoring) -> None:
         self._use_version(restored.version)
         self.applied_index = restored.applied_index
-        self._replace_state(restored.state, restored.deadlines)
+        self._replace_state(restored.state, restored.deadlines, restored.used_bytes)
+        self.max_bytes = restored.max_bytes
         self._clock, self._watched = restored.clock, OrderedDict(restored.watched)
         self.scripts = restored.scripts
         # No image has the new collections.
@@ -772,6 +796,7 @@ class KeyValueMachine(Keyspace):
         Op.TRANSACTION: _transaction,
         Op.UPGRADE: _upgrade,
         Op.SET_EXPIRING: _set_expiring,
+        Op.LIMIT: _limit,
     }
 
     _QUERIES: dict[int, Callable[[KeyValueMachine, bytes], object]] = {
@@ -787,4 +812,4 @@ class KeyValueMachine(Keyspace):
     }
 
 
-_NOT_IN_OTHERS = {True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE), False: (Query.SCAN,)}
+_NOT_IN_OTHERS = {True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT), False: (Query.SCAN,)}

@@ -10,21 +10,17 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
 from txraft.kv.calls import Access, Call, integer
+from txraft.kv.containers import Hash, PlainSet, SortedSet
 from txraft.kv.values import (
+    KEY_BYTES,
     SYNTAX_ERROR,
-    Hash,
     Keyspace,
-    PlainSet,
     Refused,
-    SortedSet,
     parse_integer,
     printable,
     wrong_arity,
 )
 
-_KEY_BYTES = 150
-"""What a key and its value take beside their text, in Python on a 64-bit machine."""
-_MEMBER_BYTES = {Hash: 170, PlainSet: 90, SortedSet: 200}
 _SAMPLES = 5
 _MOST_SAMPLES = 1000
 
@@ -51,19 +47,19 @@ def _memory(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if value is None:
         return None
     if isinstance(value, bytes):
-        return _KEY_BYTES + len(key) + len(value)
+        return KEY_BYTES + len(key) + len(value)
     # 0 means all. The limit keeps this quick.
-    sampled = list(islice(_texts(value), min(samples or _MOST_SAMPLES, _MOST_SAMPLES)))
-    average = sum(map(len, sampled)) // len(sampled)
-    return _KEY_BYTES + len(key) + len(value) * (_MEMBER_BYTES[type(value)] + average)
+    sampled = list(islice(_lengths(value), min(samples or _MOST_SAMPLES, _MOST_SAMPLES)))
+    average = sum(sampled) // len(sampled)
+    return KEY_BYTES + len(key) + len(value) * (int(value.member_bytes) + average)
 
 
-def _texts(value: Hash | PlainSet | SortedSet) -> Iterable[bytes]:
-    """Generate the text of each member. For a hash, its value follows."""
+def _lengths(value: Hash | PlainSet | SortedSet) -> Iterable[int]:
+    """Generate the length of each member. For a hash, its value counts, too."""
     if isinstance(value, Hash):
-        return (field + text for field, text in value.items())
+        return (len(field) + len(text) for field, text in value.items())
     # Not `value.scores`, as a snapshot doesn't keep the order in which members were added.
-    return (member for _, member in value.order) if isinstance(value, SortedSet) else value
+    return (len(member) for _, member in value.order) if isinstance(value, SortedSet) else map(len, value)
 
 
 def _object(keys: Keyspace, arguments: Sequence[bytes]) -> object:

@@ -24,6 +24,7 @@ from txraft.kv.machine import (
     pack_append,
     pack_increment,
     pack_keyed,
+    pack_limit,
     pack_scan,
     pack_set_expiring,
     pack_set_with,
@@ -110,9 +111,11 @@ class KeyValuePlugin:
     def command(self, rng: random.Random) -> bytes:
         """Return a command of a random kind on one of a few keys; sometimes bytes that are no command."""
         key, value = _key(rng), _value(rng)
-        match rng.choices([*Op, None], (20, 20, 10, 10, 10, 15, 15, 1, 30, 5, 5, 0, 10, 1))[0]:
+        match rng.choices([*Op, None], (20, 20, 10, 10, 10, 15, 15, 1, 30, 5, 5, 0, 10, 1, 1))[0]:
             case Op.CALL:
                 return _call(rng)
+            case Op.LIMIT:
+                return pack_limit(rng.choice((0, 0, 3000, 6000)))
             case Op.WATCH:
                 return pack_fields(Op.WATCH, [key])
             case Op.TRANSACTION:

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, filterfalse, islice
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, filterfalse
 
-from txraft.kv.calls import SLICE_MEMBERS, Access, Call, CallRefused, Given, count_of, in_slices, integer, scan_filter
-from txraft.kv.values import SYNTAX_ERROR, Keyspace, PlainSet, Refused, SetResult
+from txraft.kv.calls import (
+    COUNTED_KEYS,
+    SLICE_MEMBERS,
+    Access,
+    Call,
+    CallRefused,
+    Given,
+    choose,
+    count_of,
+    in_slices,
+    integer,
+    scan_filter,
+    scanned,
+)
+from txraft.kv.containers import PlainSet
+from txraft.kv.values import SYNTAX_ERROR, Keyspace, Refused, SetResult, parse_integer
 
 _EMPTY = PlainSet()
 
@@ -20,22 +33,19 @@ def _members(keys: Keyspace, key: bytes) -> PlainSet:
 def _sadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, *added = arguments
     members = keys.to_change(key, PlainSet)
-    before = len(members)
-    members.update(dict.fromkeys(added))
-    if len(members) > before:
+    count = members.add_all(added)
+    if count:
         keys.changed(key, members, b"sadd")
-    return len(members) - before
+    return count
 
 
 def _srem(keys: Keyspace, arguments: Sequence[bytes], event: bytes = b"srem") -> object:
     key, *removed = arguments
     members = keys.to_change(key, PlainSet)
-    before = len(members)
-    for member in removed:
-        members.pop(member, None)
-    if len(members) < before:
+    count = members.remove_all(removed)
+    if count:
         keys.changed(key, members, event)
-    return before - len(members)
+    return count
 
 
 def _sismember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -69,32 +79,13 @@ def _smove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return 1
 
 
-def _choose(members: PlainSet, count: int, seed: bytes) -> list[bytes]:
-    """
-    Return `count` different members in a random order, or all members in their own order.
-
-    All servers must choose the same. Of Python's generator, only `random` returns the same in every version.
-    """
-    if count >= len(members):
-        return list(members)
-    draw = random.Random(int.from_bytes(seed)).random
-    if count == 1:
-        # Without a list of all.
-        return [next(islice(members, int(draw() * len(members)), None))]
-    left = list(members)
-    for place in range(count):
-        other = place + int(draw() * (len(left) - place))
-        left[place], left[other] = left[other], left[place]
-    return left[:count]
-
-
 def _spop(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     seed, key, *counts = arguments
     if len(counts) > 1:
         raise CallRefused(SYNTAX_ERROR)
     count = count_of(counts[0]) if counts else 1
     members = _members(keys, key)
-    chosen = _choose(members, count, seed)
+    chosen = choose(members, count, seed)
     if len(chosen) == len(members):
         keys.changed(key, _EMPTY, b"spop")
     else:
@@ -104,56 +95,54 @@ def _spop(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return chosen[0] if chosen else None
 
 
-_MAX_REPEATED = 100_000
-
-
 def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    """A negative count allows the same member several times."""
     seed, key, *counts = arguments
     if len(counts) > 1:
         raise CallRefused(SYNTAX_ERROR)
     count = integer(counts[0]) if counts else 1
-    found = _members(keys, key)
-    if count < 0 and found:
-        if -count > _MAX_REPEATED:
-            return Refused(b"ERR value is out of range, must be at least -%d" % _MAX_REPEATED)
-        members, draw = list(found), random.Random(int.from_bytes(seed)).random
-        return [members[int(draw() * len(members))] for _ in range(-count)]
-    chosen = _choose(found, max(count, 0), seed)
+    chosen = choose(_members(keys, key), count, seed)
     if counts:
         return chosen
     return chosen[0] if chosen else None
 
 
-# These return the members in order, or a new set. No step is Python code, since sets may have a million members.
+def _distinct(keys: Keyspace, names: Sequence[bytes]) -> list[PlainSet]:
+    """Return the sets of these keys, each once. A request may name a large set thousands of times."""
+    return [_members(keys, name) for name in dict.fromkeys(names)]
 
 
-def _union(first: PlainSet, *others: PlainSet) -> Iterable[bytes]:
-    union = first.copy()
+def _of_intersection(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
+    """Return the set whose members to go through, and the others. Version 2 has the order of the first set."""
+    sets = _distinct(keys, names)
+    first, *others = sorted(sets, key=len) if keys.version >= 3 else sets
+    return first, sorted(others, key=len)
+
+
+def _of_difference(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
+    return _members(keys, names[0]), _distinct(keys, names[1:])
+
+
+def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
     for other in others:
-        union.update(other)
-    return union
-
-
-def _intersection(first: Iterable[bytes], *others: dict[bytes, None]) -> Iterable[bytes]:
-    members = iter(first)
-    for other in sorted(others, key=len):
-        members = filter(other.__contains__, members)
+        members = list(filter(other.__contains__, members))
     return members
 
 
-def _difference(first: Iterable[bytes], *others: dict[bytes, None]) -> Iterable[bytes]:
-    members = iter(first)
+def _difference(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
+    """Cost for each other set: its size, or that of `members` if that is less."""
+    left = dict.fromkeys(members)
     for other in others:
-        members = filterfalse(other.__contains__, members)
-    return members
+        for member in left.keys() & other.keys():
+            del left[member]
+    return left
 
 
-Combine = Callable[..., Iterable[bytes]]
+Operands = Callable[[Keyspace, Sequence[bytes]], tuple[PlainSet, list[PlainSet]]]
+Combine = Callable[[Iterable[bytes], Sequence[Mapping[bytes, int]]], Iterable[bytes]]
 
 
 def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    members = list(chain.from_iterable([_members(keys, key) for key in arguments]))
+    members = list(chain.from_iterable(_distinct(keys, arguments)))
     found: dict[bytes, None] = {}
 
     def new(part: slice) -> Iterable[bytes]:
@@ -164,44 +153,70 @@ def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return in_slices(len(members), new, SetResult)
 
 
-def _filtered(combine: Combine) -> Callable[[Keyspace, Sequence[bytes]], object]:
+def _filtered(
+    operands: Operands, combine: Combine, make: Callable[[list[bytes]], object] = SetResult
+) -> Callable[[Keyspace, Sequence[bytes]], object]:
     def find(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-        others: list[dict[bytes, None]] = [_members(keys, key) for key in arguments]
-        members = list(others.pop(0))
-        if len(members) > SLICE_MEMBERS:
-            # They may change between two slices.
-            others = [dict.copy(other) for other in others]
-        return in_slices(len(members), lambda part: combine(members[part], *others), SetResult)
+        first, others = operands(keys, arguments)
+        members = list(first)
+        # They may change between two slices.
+        fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
+        return in_slices(len(members), lambda part: combine(members[part], fixed), make)
 
     return find
 
 
-def _stored(combine: Combine, event: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    def store(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-        destination, *sources = arguments
-        found = combine(*[_members(keys, key) for key in sources])
-        made = found if isinstance(found, PlainSet) else PlainSet(dict.fromkeys(found))
-        keys.remove(destination, None if made else b"del")
-        keys.changed(destination, made, event)
-        return len(made)
+def _sintercard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    """SINTERCARD numkeys key... [LIMIT limit]"""
+    count = parse_integer(arguments[0]) or 0
+    if count < 1:
+        return Refused(b"ERR numkeys should be greater than 0")
+    if count >= len(arguments):
+        return Refused(b"ERR Number of keys can't be greater than number of args")
+    limit, options = 0, arguments[count + 1 :]
+    for at in range(0, len(options), 2):
+        if options[at].upper() != b"LIMIT" or at + 1 == len(options):
+            return SYNTAX_ERROR
+        limit = count_of(options[at + 1], Refused(b"ERR LIMIT can't be negative"))
+    find = _filtered(_of_intersection, _intersection, lambda found: min(len(found), limit or len(found)))
+    return find(keys, arguments[1 : count + 1])
 
-    return store
+
+def _store(keys: Keyspace, destination: bytes, members: Iterable[bytes], event: bytes) -> int:
+    made = PlainSet()
+    made.add_all(members)
+    keys.remove(destination, None if made else b"del")
+    keys.changed(destination, made, event)
+    return len(made)
+
+
+def _sunionstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], chain.from_iterable(_distinct(keys, arguments[1:])), b"sunionstore")
+
+
+def _sinterstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], _intersection(*_of_intersection(keys, arguments[1:])), b"sinterstore")
+
+
+def _sdiffstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], _difference(*_of_difference(keys, arguments[1:])), b"sdiffstore")
 
 
 def _sscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches, members = scan_filter(arguments[1:]), list(_members(keys, arguments[0]))
-    return in_slices(len(members), lambda part: filter(matches, members[part]), lambda found: [b"0", found])
+    return scanned(members, matches)
 
 
 _ALL_KEYS = (1, -1, 1)
 
 CALLS = (
-    Call("sadd", -3, Access.WRITE, _sadd),
+    Call("sadd", -3, Access.WRITE, _sadd, grows=True),
     Call("scard", 2, Access.READ, _scard),
-    Call("sdiff", -2, Access.READ, _filtered(_difference), _ALL_KEYS),
-    Call("sdiffstore", -3, Access.WRITE, _stored(_difference, b"sdiffstore"), _ALL_KEYS),
-    Call("sinter", -2, Access.READ, _filtered(_intersection), _ALL_KEYS),
-    Call("sinterstore", -3, Access.WRITE, _stored(_intersection, b"sinterstore"), _ALL_KEYS),
+    Call("sdiff", -2, Access.READ, _filtered(_of_difference, _difference), _ALL_KEYS),
+    Call("sdiffstore", -3, Access.WRITE, _sdiffstore, _ALL_KEYS, grows=True),
+    Call("sinter", -2, Access.READ, _filtered(_of_intersection, _intersection), _ALL_KEYS),
+    Call("sintercard", -3, Access.READ, _sintercard, COUNTED_KEYS, since=3),
+    Call("sinterstore", -3, Access.WRITE, _sinterstore, _ALL_KEYS, grows=True),
     Call("sismember", 3, Access.READ, _sismember),
     Call("smembers", 2, Access.READ, _smembers),
     Call("smismember", -3, Access.READ, _smismember),
@@ -211,5 +226,5 @@ CALLS = (
     Call("srem", -3, Access.WRITE, _srem),
     Call("sscan", -3, Access.READ, _sscan),
     Call("sunion", -2, Access.READ, _sunion, _ALL_KEYS),
-    Call("sunionstore", -3, Access.WRITE, _stored(_union, b"sunionstore"), _ALL_KEYS),
+    Call("sunionstore", -3, Access.WRITE, _sunionstore, _ALL_KEYS, grows=True),
 )

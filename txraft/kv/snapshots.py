@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from enum import IntEnum
 from hashlib import sha1
 from struct import Struct
@@ -18,9 +19,10 @@ import attrs
 from zope.interface import implementer
 
 from txraft.interfaces import IRestoring
+from txraft.kv.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.deadlines import Clock, Deadlines
 from txraft.kv.fields import pack_fields, unpack_fields
-from txraft.kv.values import Collection, Container, Hash, PlainSet, SortedSet
+from txraft.kv.values import KEY_BYTES
 from txraft.kv.versions import check_version
 
 _MAGIC = re.compile(rb"txraft kv (\d)\n")  # with the version in force
@@ -50,6 +52,7 @@ class _Part(IntEnum):
     CLOCK = 5  # one field, see `_CLOCK`. The key is empty, also in the next one
     DEADLINES = 6  # each field: when a key ends as uint64, then the key
     SCRIPTS = 7  # the source of each script. The key is empty
+    LIMIT = 8  # one field, `kv_max_state_bytes` as uint64. The key is empty
 
 
 _PART_FIELDS = 2000
@@ -92,6 +95,11 @@ def parts_of_times(clock: Clock, deadlines: Iterable[tuple[int, bytes]]) -> Iter
 def parts_of_scripts(scripts: Iterable[bytes]) -> Iterator[bytes]:
     """Generate the parts with these scripts. Version 1 has none."""
     return _packed(_Part.SCRIPTS, zip(scripts))
+
+
+def parts_of_limit(max_bytes: int) -> list[bytes]:
+    """Return the part with the limit of the state, if there is one. Versions 1 and 2 have none."""
+    return [pack_fields(_Part.LIMIT, [_NUMBER.pack(max_bytes)])] if max_bytes else []
 
 
 def chunks_of(
@@ -150,6 +158,8 @@ class Restoring:
         self._restored = restored
         self.version = 0
         self.applied_index = 0
+        self.used_bytes = 0
+        self.max_bytes = 0
         self.state: dict[bytes, Any] = {}
         self.watched: dict[bytes, int] = {}
         self.clock = Clock()
@@ -187,19 +197,24 @@ class Restoring:
                 self._add_part(data[middle - key_bytes : middle], data[middle:stop])
             else:
                 state[data[middle - key_bytes : middle]] = data[middle:stop]
+                self.used_bytes += KEY_BYTES + key_bytes + value_bytes
             start = stop
         return start
 
     def _add_part(self, key: bytes, part: bytes) -> None:
         kind, fields = part[:1], unpack_fields(part)
         if kind == bytes([_Part.HASH]):
-            self._collection(key, Hash).update(zip(fields[::2], fields[1::2], strict=True))
+            with self._collection(key, Hash) as pairs:
+                pairs.put_all(zip(fields[::2], fields[1::2], strict=True))
         elif kind == bytes([_Part.SET]):
-            self._collection(key, PlainSet).update(dict.fromkeys(fields))
+            with self._collection(key, PlainSet) as members:
+                members.add_all(fields)
         elif kind == bytes([_Part.SORTED_SET]):
-            members = self._collection(key, SortedSet)
-            for field in fields:
-                members.put(field[_SCORE.size :], _SCORE.unpack_from(field)[0])
+            with self._collection(key, SortedSet) as scored:
+                for field in fields:
+                    scored.put(field[_SCORE.size :], _SCORE.unpack_from(field)[0])
+        elif kind == bytes([_Part.LIMIT]):
+            self.max_bytes = _NUMBER.unpack(fields[0])[0]
         elif kind == bytes([_Part.WATCHED]):
             self.watched[key] = _NUMBER.unpack(fields[0])[0]
         elif kind == bytes([_Part.CLOCK]):
@@ -212,14 +227,18 @@ class Restoring:
         else:
             raise ValueError(f"unknown type {kind!r} of the value of {key[:40]!r}; use a newer version of txraft")
 
-    def _collection(self, key: bytes, kind: type[Container]) -> Container:
+    @contextmanager
+    def _collection(self, key: bytes, kind: type[Container]) -> Iterator[Container]:
+        """Yield the collection of `key`, and count what is added to it."""
         value = self.state.get(key)
         if value is None:
             value = self.state[key] = kind()
-            value.image = 0
+            self.used_bytes += KEY_BYTES + len(key)
         if type(value) is not kind:
             raise ValueError(f"two types for the value of {key[:40]!r}")
-        return value
+        yield value
+        self.used_bytes += value.size - value.counted
+        value.counted = value.size
 
     def finish(self) -> None:
         """See `IRestoring`."""

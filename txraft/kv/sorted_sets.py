@@ -9,14 +9,14 @@ from operator import itemgetter
 
 import attrs
 
-from txraft.kv.calls import Access, Call, CallRefused, count_of, in_slices, integer, scan_filter
+from txraft.kv.calls import Access, Call, CallRefused, count_of, in_slices, integer, scan_filter, scanned
+from txraft.kv.containers import SortedSet
 from txraft.kv.values import (
     NOT_A_FLOAT,
     SYNTAX_ERROR,
     Keyspace,
     PairsResult,
     Refused,
-    SortedSet,
     parse_score,
 )
 
@@ -29,9 +29,10 @@ def _members(keys: Keyspace, key: bytes) -> SortedSet:
     return _EMPTY if found is None else found
 
 
-def _score(text: bytes) -> float:
+def _score(text: bytes, version: int) -> float:
     score = parse_score(text)
-    if score is None:
+    # Redis refuses a number that is too small to tell from 0.
+    if score is None or (score == 0 and version >= 3 and text.lower().partition(b"e")[0].strip(b"+-.0")):
         raise CallRefused(NOT_A_FLOAT)
     return score
 
@@ -50,10 +51,9 @@ def _zadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         return Refused(b"ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options and len(rest) > 2:
         return Refused(b"ERR INCR option supports a single increment-element pair")
-    scores = [_score(text) for text in rest[::2]]
+    scores = [_score(text, keys.version) for text in rest[::2]]
     members = keys.to_change(key, SortedSet)
     before, updated = len(members), 0
-    changed: dict[bytes, float | None] = {}
     score: float | None = None
     for score, member in zip(scores, rest[1::2], strict=True):
         old = members.scores.get(member)
@@ -64,11 +64,9 @@ def _zadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         if not _is_allowed(options, old, score):
             score = None
         elif score != old:
-            changed.setdefault(member, old)
-            members.scores[member] = score
+            members.put(member, score)
             updated += 1
     if updated:
-        members.reorder(changed)
         keys.changed(key, members, b"zincr" if b"INCR" in options else b"zadd")
     if b"INCR" in options:
         return score
@@ -111,7 +109,7 @@ def _zcard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _rank(members: SortedSet, member: bytes) -> int | None:
     score = members.scores.get(member)
-    return None if score is None else bisect_left(members.order, (score, member))
+    return None if score is None else int(members.order.bisect_left((score, member)))
 
 
 def _zrank(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -146,7 +144,18 @@ def _by_score(minimum: bytes, maximum: bytes) -> Slice:
     low, high = parse_score(minimum.removeprefix(b"(")), parse_score(maximum.removeprefix(b"("))
     if low is None or high is None:
         raise CallRefused(Refused(b"ERR min or max is not a float"))
-    return _between(low, high, minimum[:1] == b"(", maximum[:1] == b"(", itemgetter(0))
+
+    def find(members: SortedSet) -> tuple[int, int]:
+        start = _count_below(members, low, or_equal=minimum[:1] == b"(")
+        return start, max(start, _count_below(members, high, or_equal=maximum[:1] != b"("))
+
+    return find
+
+
+def _count_below(members: SortedSet, score: float, or_equal: bool) -> int:
+    if or_equal and score == math.inf:
+        return len(members)
+    return int(members.order.bisect_left((math.nextafter(score, math.inf) if or_equal else score,)))
 
 
 def _by_member(minimum: bytes, maximum: bytes) -> Slice:
@@ -156,20 +165,14 @@ def _by_member(minimum: bytes, maximum: bytes) -> Slice:
             raise CallRefused(Refused(b"ERR min or max not valid string range item"))
     if minimum == b"+" or maximum == b"-":
         return lambda members: (0, 0)
-    low = b"" if minimum == b"-" else minimum[1:]
-    high = None if maximum == b"+" else maximum[1:]
-    return _between(low, high, minimum[:1] == b"(", maximum[:1] == b"(", itemgetter(1))
-
-
-def _between(low: object, high: object, is_above: bool, is_below: bool, part: Callable[..., object]) -> Slice:
-    """Find what is between two bounds. `high` None is no bound. `is_above` and `is_below` exclude the bounds."""
 
     def find(members: SortedSet) -> tuple[int, int]:
-        order: Sequence[object] = members.order
-        start = (bisect_right if is_above else bisect_left)(order, low, key=part)  # type: ignore[call-overload]
-        if high is None:
+        order = members.order
+        low = b"" if minimum == b"-" else minimum[1:]
+        start = (bisect_right if minimum[:1] == b"(" else bisect_left)(order, low, key=itemgetter(1))
+        if maximum == b"+":
             return start, len(order)
-        stop = (bisect_left if is_below else bisect_right)(order, high, key=part)  # type: ignore[call-overload]
+        stop = (bisect_left if maximum[:1] == b"(" else bisect_right)(order, maximum[1:], key=itemgetter(1))
         return start, max(start, stop)
 
     return find
@@ -258,15 +261,24 @@ def _counted(make: Callable[[bytes, bytes], Slice]) -> Callable[[Keyspace, Seque
     return count
 
 
+def _remove_range(keys: Keyspace, key: bytes, members: SortedSet, start: int, stop: int, event: bytes) -> None:
+    if start == stop:
+        return
+    if stop - start == len(members):
+        # As after DEL, the members are freed in slices.
+        keys.changed(key, _EMPTY, event)
+        return
+    members.remove_range(start, stop)
+    keys.changed(key, members, event)
+
+
 def _removed(make: Callable[[bytes, bytes], Slice], event: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
     def remove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, first, last = arguments
         find = make(first, last)
         members = keys.to_change(key, SortedSet)
         start, stop = find(members)
-        if start < stop:
-            members.remove_range(start, stop)
-            keys.changed(key, members, event)
+        _remove_range(keys, key, members, start, stop, event)
         return stop - start
 
     return remove
@@ -281,9 +293,7 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
         members = keys.to_change(key, SortedSet)
         start, stop = (max(len(members) - count, 0), len(members)) if is_highest else (0, min(count, len(members)))
         found = members.order[start:stop]
-        if found:
-            members.remove_range(start, stop)
-            keys.changed(key, members, b"zpopmax" if is_highest else b"zpopmin")
+        _remove_range(keys, key, members, start, stop, b"zpopmax" if is_highest else b"zpopmin")
         pairs = PairsResult((member, score) for score, member in (reversed(found) if is_highest else found))
         # Without a count, RESP3 has no array for the pair either.
         return pairs if counts else [part for pair in pairs for part in pair]
@@ -293,19 +303,16 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
 
 def _zscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
-    order = _members(keys, arguments[0]).order.copy()
-
-    def matching(part: slice) -> list[bytes]:
-        return [text for score, member in order[part] if matches(member) for text in (member, b"%.17g" % score)]
-
-    return in_slices(len(order), matching, lambda found: [b"0", found])
+    order = list(_members(keys, arguments[0]).order)
+    names = list(map(itemgetter(1), order))
+    return scanned(names, matches, lambda place: (names[place], b"%.17g" % order[place][0]))
 
 
 CALLS = (
-    Call("zadd", -4, Access.WRITE, _zadd),
+    Call("zadd", -4, Access.WRITE, _zadd, grows=True),
     Call("zcard", 2, Access.READ, _zcard),
     Call("zcount", 4, Access.READ, _counted(_by_score)),
-    Call("zincrby", 4, Access.WRITE, _zincrby),
+    Call("zincrby", 4, Access.WRITE, _zincrby, grows=True),
     Call("zlexcount", 4, Access.READ, _counted(_by_member)),
     Call("zmscore", -3, Access.READ, _zmscore),
     Call("zpopmax", -2, Access.WRITE, _popped(is_highest=True)),

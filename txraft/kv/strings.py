@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txraft.kv.calls import Access, Call, Given, integer
+from txraft.kv.calls import Access, Call, Given, draw_from, integer
 from txraft.kv.decimals import add_decimals
 from txraft.kv.values import (
     NOT_A_FLOAT,
@@ -60,7 +60,7 @@ def _setrange(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _incrbyfloat(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, amount = arguments
     old = keys.find(key, bytes)
-    new = add_decimals(b"0" if old is None else old, amount, NOT_A_FLOAT)
+    new = add_decimals(b"0" if old is None else old, amount, NOT_A_FLOAT, keys.version)
     keys.update(key, new, b"incrbyfloat")
     return new
 
@@ -79,7 +79,7 @@ def _delex(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     """DELEX key [IFEQ|IFNE other]"""
     key, *condition = arguments
     if not condition:
-        return int(keys.remove(key) is not None)
+        return int(keys.remove(key))
     if len(condition) != 2:
         return wrong_arity("delex")
     if not keys.holds(key):
@@ -103,7 +103,7 @@ def _rename(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         return Refused(b"ERR no such key")
     if source != destination:
         end_ms = keys.end_of(source)
-        keys.put(destination, keys.remove(source, b"rename_from"), b"rename_to")
+        keys.put(destination, keys.take(source, b"rename_from"), b"rename_to")
         keys.set_end(destination, end_ms, None)
     return True
 
@@ -138,18 +138,23 @@ def _copy(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return 1
 
 
+def _randomkey(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return keys.key_at(draw_from(arguments[0])())
+
+
 _TWO_KEYS = (1, 2, 1)
 
 CALLS = (
-    Call("copy", -3, Access.WRITE, _copy, _TWO_KEYS),
+    Call("copy", -3, Access.WRITE, _copy, _TWO_KEYS, grows=True),
     Call("delex", -2, Access.WRITE, _delex),
     Call("getdel", 2, Access.WRITE, _getdel),
     Call("getrange", 4, Access.READ, _getrange),
-    Call("getset", 3, Access.WRITE, _getset),
-    Call("incrbyfloat", 3, Access.WRITE, _incrbyfloat),
-    Call("msetnx", -3, Access.WRITE, _msetnx, (1, -1, 2)),
+    Call("getset", 3, Access.WRITE, _getset, grows=True),
+    Call("incrbyfloat", 3, Access.WRITE, _incrbyfloat, grows=True),
+    Call("msetnx", -3, Access.WRITE, _msetnx, (1, -1, 2), grows=True),
+    Call("randomkey", 1, Access.READ, _randomkey, (0, 0, 0), Given.SEED, since=3),
     Call("rename", 3, Access.WRITE, _rename, _TWO_KEYS),
     Call("renamenx", 3, Access.WRITE, _renamenx, _TWO_KEYS),
-    Call("setrange", 4, Access.WRITE, _setrange, given=Given.LIMIT),
+    Call("setrange", 4, Access.WRITE, _setrange, given=Given.LIMIT, grows=True),
     Call("substr", 4, Access.READ, _getrange),
 )

@@ -1,22 +1,21 @@
 """
 What a key can hold, and the types of results that aren't Python's own.
 
-A key holds bytes (a string), a `Hash`, a `PlainSet` or a `SortedSet`. `Keyspace` finds and changes them.
-
-All servers must keep the same order of members, since results and snapshots show it. So a set is a dict here: a Python
-set has another order in each process.
+A key holds bytes (a string), or one of `txraft.kv.containers`. `Keyspace` finds and changes them.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
+from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
+from txraft.kv.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.deadlines import Clock, Deadlines
+from txraft.kv.garbage import Garbage
 
 
 class Status(NamedTuple):
@@ -79,7 +78,10 @@ def parse_integer(text: bytes) -> int | None:
     return number if MIN_INTEGER <= number <= MAX_INTEGER and b"%d" % number == text else None
 
 
-_SCORE = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?|(inf|infinity))", re.IGNORECASE)
+DIGITS = rb"(?:\d++(?:\.\d*+)?|\.\d++)"
+"""Matches digits with an optional point. It never goes back, so a long text that is no number is refused quickly."""
+
+_SCORE = re.compile(rb"[+-]?(?:%b(?:e[+-]?\d++)?|(inf|infinity))" % DIGITS, re.IGNORECASE)
 
 
 def parse_score(text: bytes) -> float | None:
@@ -91,111 +93,7 @@ def parse_score(text: bytes) -> float | None:
     return None if math.isinf(score) and not match[1] else score
 
 
-class Hash(dict[bytes, bytes]):
-    """Fields and their values, in the order in which the fields were added. See `Keyspace` for `image`."""
-
-    __slots__ = ("image",)
-    image: int
-    type_name = b"hash"
-
-    def copy(self) -> Hash:
-        return Hash(self)
-
-
-class PlainSet(dict[bytes, None]):
-    """Members in the order in which they were added. See `Keyspace` for `image`."""
-
-    __slots__ = ("image",)
-    image: int
-    type_name = b"set"
-
-    def copy(self) -> PlainSet:
-        return PlainSet(self)
-
-
-_FEW = 50
-"""With more changes at once, it is quicker to make a new list."""
-
-
-class SortedSet:
-    """
-    Members with scores. `order` has (score, member), sorted.
-
-    Cost of a change: a binary search, and a move of 8 bytes for each member behind it, which takes 0.2 ms for a
-    million. See `Keyspace` for `image`.
-    """
-
-    __slots__ = ("image", "order", "scores")
-    image: int
-    type_name = b"zset"
-
-    def __init__(self) -> None:
-        self.scores: dict[bytes, float] = {}
-        self.order: list[tuple[float, bytes]] = []
-
-    def __len__(self) -> int:
-        return len(self.scores)
-
-    def put(self, member: bytes, score: float) -> None:
-        self.remove(member)
-        self.scores[member] = score
-        insort(self.order, (score, member))
-
-    def remove(self, member: bytes) -> bool:
-        """Return False if there is no such member."""
-        score = self.scores.pop(member, None)
-        if score is None:
-            return False
-        del self.order[bisect_left(self.order, (score, member))]
-        return True
-
-    def remove_all(self, members: Iterable[bytes]) -> int:
-        """Return how many of them there were."""
-        before = {member: score for member in members if (score := self.scores.pop(member, None)) is not None}
-        self.reorder(before)
-        return len(before)
-
-    def reorder(self, before: Mapping[bytes, float | None]) -> None:
-        """Bring `order` up to date after changes of `scores`. `before` has the old score of each changed member."""
-        gone = [(score, member) for member, score in before.items() if score is not None]
-        new = [(self.scores[member], member) for member in before if member in self.scores]
-        if len(before) <= _FEW:
-            for pair in gone:
-                del self.order[bisect_left(self.order, pair)]
-            for pair in new:
-                insort(self.order, pair)
-            return
-        order, start = self.order, 0
-        self.order = []
-        for pair, is_gone in sorted([*((pair, True) for pair in gone), *((pair, False) for pair in new)]):
-            at = bisect_left(order, pair, start)
-            self.order += order[start:at]
-            if is_gone:
-                at += 1
-            else:
-                self.order.append(pair)
-            start = at
-        self.order += order[start:]
-
-    def remove_range(self, start: int, stop: int) -> None:
-        """Remove the members at these places of `order`."""
-        if stop - start == len(self.order):
-            # This is five times as fast.
-            self.scores, self.order = {}, []
-            return
-        for _, member in self.order[start:stop]:
-            del self.scores[member]
-        del self.order[start:stop]
-
-    def copy(self) -> SortedSet:
-        copied = SortedSet()
-        copied.scores, copied.order = self.scores.copy(), self.order.copy()
-        return copied
-
-
-Collection = Hash | PlainSet | SortedSet
 Kind = TypeVar("Kind", bytes, Hash, PlainSet, SortedSet)
-Container = TypeVar("Container", Hash, PlainSet, SortedSet)
 
 
 def type_name(value: object) -> bytes:
@@ -203,6 +101,15 @@ def type_name(value: object) -> bytes:
     if value is None:
         return b"none"
     return b"string" if isinstance(value, bytes) else value.type_name  # type: ignore[attr-defined]
+
+
+KEY_BYTES = 150
+"""What a key and its value count beside their text. See `txraft.kv.containers`."""
+
+
+def size_of(key: bytes, value: bytes | Collection) -> int:
+    """Return what a key with its value counts in `Keyspace.used_bytes`."""
+    return KEY_BYTES + len(key) + (len(value) if isinstance(value, bytes) else value.counted)
 
 
 MAX_WATCHED = 10_000
@@ -221,6 +128,9 @@ class Keyspace:
     collection has the count from when it was made. An older collection may be part of an image, so a command copies it
     before the first change.
 
+    **Size.** `used_bytes` is the sum of `size_of` for all keys, and the same on every server. A collection changes in
+    place, so its `counted` is the `size` that it had when it was last stored.
+
     **Ends.** A key whose deadline isn't after `now_ms` has ended: for commands and queries, there is no such key. It is
     removed from `_state` a little later. `_has_ended` is false only if no key in `_state` has ended.
 
@@ -228,6 +138,8 @@ class Keyspace:
     have none.
 
     :ivar version: the version whose rules apply at this point of the log, see `txraft.kv.versions`.
+    :ivar max_bytes: the limit for `used_bytes`, see `txraft.kv.capacity`. 0: there is none.
+    :ivar is_full: whether the present entry may add no more data.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
     :ivar now_ms: in a command, the time of its entry, see `Clock`. In a query, the server's own clock may be ahead.
     :ivar notify: called with the event and the key of each change. None if nobody wants to know.
@@ -237,6 +149,10 @@ class Keyspace:
         self.version = 1
         self._state: dict[bytes, Any] = {}
         self._watched: OrderedDict[bytes, int] = OrderedDict()
+        self.used_bytes = 0
+        self.max_bytes = 0
+        self.is_full = False
+        self._garbage = Garbage()
         self._images = 0
         self._deadlines = Deadlines()
         self._clock = Clock()
@@ -283,6 +199,11 @@ class Keyspace:
         """Return whether there is a value, of any type."""
         return key in self._state and not (self._has_ended and self._is_over(key))
 
+    def key_at(self, share: float) -> bytes | None:
+        """Return the key after this share of all keys, from 0 to below 1, or None. Cost: a step in C for each."""
+        place = int(share * len(self._state))
+        return next(filter(self.holds, chain(islice(self._state, place, None), islice(self._state, place))), None)
+
     def to_change(self, key: bytes, kind: type[Container]) -> Container:
         """
         Return the collection of `key`, or a new one. Call `changed` after a change.
@@ -318,7 +239,7 @@ class Keyspace:
         """Give `key` a value, whatever it had. It no longer ends."""
         if self.notify is not None:
             self._announce(event, key)
-        self._state[key] = value
+        self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
         if self._deadlines:
@@ -330,12 +251,40 @@ class Keyspace:
             self._announce(event, key)
         if self._has_ended and self._is_over(key):
             self._deadlines.drop(key)
-        self._state[key] = value
+        self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
 
-    def remove(self, key: bytes, event: bytes | None = b"del") -> Any:
-        """Remove `key`. Return its value, or None if there is none."""
+    def _store(self, key: bytes, value: bytes | Collection) -> None:
+        old = self._state.get(key)
+        self._state[key] = value
+        if old is not None:
+            self.used_bytes -= size_of(key, old)
+        if not isinstance(value, bytes):
+            value.counted = value.size
+        self.used_bytes += size_of(key, value)
+        if old is not value:
+            self._discard(old)
+
+    def _pop(self, key: bytes) -> Any:
+        value = self._state.pop(key, None)
+        if value is not None:
+            self.used_bytes -= size_of(key, value)
+        return value
+
+    def _discard(self, value: Any) -> None:
+        """Free a value that no key holds any more. A large one is freed in slices."""
+        if value and type(value) is not bytes and (parts := self._garbage.parts_of(value)):
+            self._garbage.add(parts, self.used_bytes + value.counted, self.used_bytes)
+
+    def remove(self, key: bytes, event: bytes | None = b"del") -> bool:
+        """Remove `key`. Return False if there is none."""
+        value = self.take(key, event)
+        self._discard(value)
+        return value is not None
+
+    def take(self, key: bytes, event: bytes | None) -> Any:
+        """Remove `key`. Return its value for another key, or None if there is none."""
         if self._has_ended and self._is_over(key):
             return None
         if self.notify is not None and event and key in self._state:
@@ -344,7 +293,7 @@ class Keyspace:
             self._watched.pop(key, None)
         if self._deadlines:
             self._deadlines.drop(key)
-        return self._state.pop(key, None)
+        return self._pop(key)
 
     def copy_of(self, key: bytes) -> bytes | Collection | None:
         """Return a value that changes independently of that of `key`, or None if there is none."""

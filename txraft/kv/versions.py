@@ -9,7 +9,7 @@ Earlier entries keep the earlier rules: code that differs asks `Keyspace.version
 |---|---|---|
 | 1 | 0.1 | strings |
 | 2 | 0.2 | hashes, sets, sorted sets, keys that expire, transactions, scripts |
-| 3 | 0.3 | limits for the state and for an entry, the commands with `since=3`, SPOP in constant time |
+| 3 | 0.3 | limits for the state and an entry, commands with `since=3`, the range of numbers, SINTER's order |
 """
 
 from __future__ import annotations

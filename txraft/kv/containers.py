@@ -1,0 +1,199 @@
+"""
+The collections that a key can hold: `Hash`, `PlainSet` and `SortedSet`.
+
+All servers must keep the same order of members, since results and snapshots show it. So a set is a dict here: a Python
+set has another order in each process.
+
+Each collection knows its `size`: the bytes of its members, and about what Python needs beside them on a 64-bit machine.
+Servers refuse writes by this number, so the constants below may only change with the version of the machine. Change a
+collection only by the methods below. See `Keyspace` for `image` and `counted`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, filterfalse, islice
+from typing import Any, TypeVar
+
+from sortedcontainers import SortedList
+
+_EMPTY_BYTES = 300
+
+
+class Hash(dict[bytes, bytes]):
+    """Fields and their values, in the order in which the fields were added."""
+
+    __slots__ = ("_names", "counted", "image", "size")
+    type_name = b"hash"
+    member_bytes = 170
+
+    def __init__(self) -> None:
+        self.image, self.counted, self.size = 0, 0, _EMPTY_BYTES
+        # The fields as a list, from a call of `at` until a field is removed.
+        self._names: list[bytes] | None = None
+
+    def put_all(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
+        """Set these fields to these values."""
+        for name, value in pairs:
+            old = self.get(name)
+            self[name] = value
+            self.size += len(value) + (len(name) + self.member_bytes if old is None else -len(old))
+            if old is None and self._names is not None:
+                self._names.append(name)
+
+    def remove_all(self, names: Iterable[bytes]) -> int:
+        """Remove these fields. Return how many of them there were."""
+        sizes = [len(name) + len(value) for name in names if (value := self.pop(name, None)) is not None]
+        if sizes:
+            self.size -= sum(sizes) + len(sizes) * self.member_bytes
+            self._names = None
+        return len(sizes)
+
+    def at(self, places: Sequence[int]) -> list[bytes]:
+        """Return the fields at these places. Cost: the first call after a removal lists all fields."""
+        if self._names is None:
+            self._names = list(self)
+        return list(map(self._names.__getitem__, places))
+
+    def copy(self) -> Hash:
+        copied = Hash()
+        copied.update(self)
+        copied.counted, copied.size = self.counted, self.size
+        return copied
+
+    def parts(self) -> list[Any]:
+        """Return the dicts and lists that hold the members, for `Garbage`."""
+        return [self, self._names or []]
+
+
+_BLOCK = 1024
+
+
+class PlainSet(dict[bytes, int]):
+    """
+    Members in the order in which they were added.
+
+    A dict can't find its n-th member quickly, which SPOP needs. So a large set also has its members in numbered blocks,
+    in the same order. The value of a member is the number of its block. No result depends on where the blocks end.
+    """
+
+    __slots__ = ("_blocks", "counted", "image", "size")
+    type_name = b"set"
+    member_bytes = 90
+
+    def __init__(self) -> None:
+        self.image, self.counted, self.size = 0, 0, _EMPTY_BYTES
+        self._blocks: dict[int, dict[bytes, int]] | None = None
+
+    def add_all(self, members: Iterable[bytes]) -> int:
+        """Add these members. Return how many of them are new."""
+        before, rest = len(self), iter(members)
+        while some := list(islice(rest, _BLOCK)):
+            if self._blocks is None and len(self) >= _BLOCK:
+                self._blocks = {0: dict(self)}
+            number = next(reversed(self._blocks)) if self._blocks else 0
+            if self._blocks and len(self._blocks[number]) >= _BLOCK:
+                number += 1
+            new = dict.fromkeys(filterfalse(self.__contains__, some), number)
+            self.update(new)
+            self.size += sum(map(len, new)) + len(new) * self.member_bytes
+            if self._blocks is not None and new:
+                self._blocks.setdefault(number, {}).update(new)
+        return len(self) - before
+
+    def remove_all(self, members: Iterable[bytes]) -> int:
+        """Remove these members. Return how many of them there were."""
+        before, blocks = len(self), self._blocks
+        for member in members:
+            number = self.pop(member, None)
+            if number is None:
+                continue
+            self.size -= len(member) + self.member_bytes
+            if blocks is not None:
+                del blocks[number][member]
+                if not blocks[number]:
+                    del blocks[number]
+        return before - len(self)
+
+    def at(self, places: Sequence[int]) -> list[bytes]:
+        """Return the members at these places. Cost: one step in C for each block, and half a block for each place."""
+        if len(places) * _BLOCK > 2 * len(self):
+            return list(map(list(self).__getitem__, places))
+        blocks = [self] if self._blocks is None else list(self._blocks.values())
+        starts = list(accumulate(map(len, blocks), initial=0))
+        found = []
+        for place in places:
+            number = bisect_right(starts, place) - 1
+            found.append(next(islice(blocks[number], place - starts[number], None)))
+        return found
+
+    def copy(self) -> PlainSet:
+        copied = PlainSet()
+        copied.update(self)
+        copied.counted, copied.size = self.counted, self.size
+        if self._blocks is not None:
+            copied._blocks = {number: block.copy() for number, block in self._blocks.items()}
+        return copied
+
+    def parts(self) -> list[Any]:
+        """Return the dicts and lists that hold the members, for `Garbage`."""
+        return [self, *(self._blocks or {}).values()]
+
+
+class SortedSet:
+    """Members with scores. `order` has (score, member), sorted."""
+
+    __slots__ = ("counted", "image", "order", "scores", "size")
+    type_name = b"zset"
+    member_bytes = 200
+
+    def __init__(self) -> None:
+        self.image, self.counted, self.size = 0, 0, 3 * _EMPTY_BYTES
+        self.scores: dict[bytes, float] = {}
+        self.order: Any = SortedList()
+
+    def __len__(self) -> int:
+        return len(self.scores)
+
+    def put(self, member: bytes, score: float) -> None:
+        """Add a member, or change its score."""
+        old = self.scores.get(member)
+        if old is None:
+            self.size += len(member) + self.member_bytes
+        else:
+            self.order.remove((old, member))
+        self.scores[member] = score
+        self.order.add((score, member))
+
+    def remove_all(self, members: Iterable[bytes]) -> int:
+        """Remove these members. Return how many of them there were."""
+        before = len(self)
+        for member in members:
+            score = self.scores.pop(member, None)
+            if score is not None:
+                self.order.remove((score, member))
+                self.size -= len(member) + self.member_bytes
+        return before - len(self)
+
+    def remove_range(self, start: int, stop: int) -> None:
+        """Remove the members at these places of `order`."""
+        for _, member in self.order[start:stop]:
+            del self.scores[member]
+            self.size -= len(member) + self.member_bytes
+        del self.order[start:stop]
+
+    def copy(self) -> SortedSet:
+        copied = SortedSet()
+        copied.scores, copied.order = self.scores.copy(), self.order.copy()
+        copied.counted, copied.size = self.counted, self.size
+        return copied
+
+    def parts(self) -> list[Any]:
+        """Return the dicts and lists that hold the members, for `Garbage`."""
+        # A SortedList has no public way to its short lists. `clear` would free them all at once.
+        return [self.scores, *self.order._lists]
+
+
+Collection = Hash | PlainSet | SortedSet
+Container = TypeVar("Container", Hash, PlainSet, SortedSet)
