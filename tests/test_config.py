@@ -12,7 +12,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from txraft.config.keys import KEYS, Config, cluster_id_of
 from txraft.config.reading import load_config, parse_config
 from txraft.config.reference import render_reference
-from txraft.config.values import PATH
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 
@@ -56,12 +55,6 @@ class SyntaxTests(SynchronousTestCase):
             ["raft.conf:2: rpc_port is already set at /etc/raft/raft.conf:1; remove one line"],
         )
 
-    def test_a_comment_after_a_value_is_an_error(self) -> None:
-        self.assertEqual(
-            problems_of("data_dir=x # here"),
-            ["raft.conf:1: data_dir=x # here has a comment; write it on a line of its own"],
-        )
-
     def test_every_problem_is_reported(self) -> None:
         self.assertEqual(len(problems_of("a=1\nb\nrpc_port=x\nfsync=maybe")), 4)
 
@@ -72,13 +65,13 @@ class ValueTests(SynchronousTestCase):
             "rpc_port=99999": "is not a port; use 1 to 65535",
             "rpc_port=": "is not a port; use 1 to 65535",
             "manhole_port=yes": "is not a port; use 1 to 65535, or off",
-            "heartbeat_rate=0": "is too small; use 1 to 3600000 ms, without a unit",
-            "heartbeat_rate=-1": "is too small; use 1 to 3600000 ms, without a unit",
-            "heartbeat_rate=3600001": "is too large; use 1 to 3600000 ms, without a unit",
-            "heartbeat_rate=80 ms": "is not a whole number; use 1 to 3600000 ms, without a unit",
-            "heartbeat_rate=8٠": "is not a whole number; use 1 to 3600000 ms, without a unit",
+            "heartbeat_rate=0": "is too small; use 1ms to 1h",
+            "heartbeat_rate=-1": "is too small; use 1ms to 1h",
+            "heartbeat_rate=3600001": "is too large; use 1ms to 1h",
+            "heartbeat_rate=0.5ms": "is not a time in whole milliseconds; use 1ms to 1h, such as 150ms, 1.5s or 2min",
+            "heartbeat_rate=8٠": "is not a time in whole milliseconds; use 1ms to 1h, such as 150ms, 1.5s or 2min",
             "snapshot_keep=0": "is too small; use 1 to 1000",
-            "fsync=true": "is not valid; use yes or no",
+            "fsync=maybe": "is not valid; use yes or no",
             "manhole_mode=perl": "is not valid; use admin or python",
             "data_dir=": "has no value; add one, or remove the line",
             "servers=a,,b": "has an empty address; write one comma between two addresses",
@@ -88,7 +81,7 @@ class ValueTests(SynchronousTestCase):
             ),
             "servers=": "has no value; add one, or remove the line",
             "cluster_name=a b": "is not a name; use 1 to 64 of the characters A-Z a-z 0-9 _ . -",
-            "log_segment_bytes=1 MB": "is not a size; use 4 KiB to 1024 GiB, such as 4096, 64 KiB or 1 MiB",
+            "log_segment_bytes=1,5 MB": "is not a size; use 4 KiB to 1024 GiB, such as 4096, 64 KiB or 1.5 MB",
             "log_segment_bytes=1 KiB": "is too small; use 4 KiB to 1024 GiB",
         }
         for line, problem in cases.items():
@@ -261,24 +254,6 @@ class PathTests(SynchronousTestCase):
         config = parse("data_dir=/var/x\nlog_file=/fast/raft.log")
         self.assertEqual((config.data_dir, config.log_file), ("/var/x", "/fast/raft.log"))
 
-    def test_a_path_that_a_shell_would_read_differently_is_an_error(self) -> None:
-        self.patch(os, "environ", {"HOME": "/home/ann"})
-        cases = {
-            '"/var/x"': "has quotes; remove them",
-            "'/var/x'": "has quotes; remove them",
-            "~/x": "is not expanded; write the whole path, such as /home/ann/x",
-            "$HOME/x": "is not expanded; write the whole path, such as /home/ann/x",
-            "${HOME}/x": "is not expanded; write the whole path, such as /home/ann/x",
-            "/var/$UNKNOWN/x": "is not expanded; write the whole path",
-            "$(pwd)/x": "is not expanded; write the whole path",
-            "`pwd`/x": "is not expanded; write the whole path",
-        }
-        paths = [name for name, key in KEYS.items() if key.kind is PATH]
-        self.assertIn("data_dir", paths)
-        for name in paths:
-            for value, problem in cases.items():
-                self.assertEqual(problems_of(f"{name}={value}"), [f"raft.conf:1: {name}={value} {problem}"])
-
     def test_other_special_characters_are_part_of_a_path(self) -> None:
         self.assertEqual(parse("data_dir=/srv/a b's/~old/$").data_dir, "/srv/a b's/~old/$")
 
@@ -287,15 +262,16 @@ class PathTests(SynchronousTestCase):
             load_config("/no/such/raft.conf")
         self.assertEqual(
             [str(error) for error in caught.value.exceptions],
-            ["/no/such/raft.conf: can't read this file: No such file or directory"],
+            ["/no/such/raft.conf: can't read this file: No such file or directory; `raftctl init` writes one"],
         )
 
     def test_a_file_that_is_not_text_is_one_line(self) -> None:
         with tempfile.NamedTemporaryFile() as file, pytest.raises(ExceptionGroup) as caught:
-            pathlib.Path(file.name).write_bytes(b"rpc_port=1\n\xff\n")
+            pathlib.Path(file.name).write_bytes(b"rpc_port=1\n\xff\0\n")
             load_config(file.name)
         self.assertEqual(
-            [error.problem for error in caught.value.exceptions], ["can't read this file: byte 11 isn't UTF-8"]
+            [error.problem for error in caught.value.exceptions],
+            ["this isn't a short text in UTF-8; is it the right file?"],
         )
 
 

@@ -43,7 +43,7 @@ class OptionsTests(SynchronousTestCase):
         self.assertEqual(
             printed,
             f"ok: {self.config}: server 127.0.0.1:29922, first members 127.0.0.1:29922, state machine kv, "
-            f"data in {self.directory}/raft-data\n",
+            f"data in {self.directory}/raft-data\nservers=127.0.0.1:29922  # {self.config}:1\n",
         )
 
     def test_check_config_of_a_server_with_data_names_no_first_members(self) -> None:
@@ -166,6 +166,24 @@ class OptionsTests(SynchronousTestCase):
             self.assertIn("`raftctl certs`", str(code))
             code, _ = self.ended("--config", str(self.config), "--check-config", "--set", "accept_no_tls=yes")
             self.assertEqual(code, 0)
+
+    def test_a_server_with_data_only_warns_about_ports_without_encryption(self) -> None:
+        (self.directory / "raft.state").touch()
+        self.config.write_text("data_dir=.\nrpc_bind_ip=0.0.0.0\n")
+        code, printed = self.ended("--config", str(self.config), "--check-config")
+        self.assertEqual(code, 0)
+        self.assertIn("warning: Other machines can connect to 0.0.0.0:29922 without encryption.", printed)
+
+    def test_an_empty_file_is_refused(self) -> None:
+        self.config.write_text("# nothing\n")
+        self.assertIn("this file has no settings", str(self.ended("--config", str(self.config))[0]))
+
+    def test_without_an_option_the_file_in_the_current_directory_or_none_is_read(self) -> None:
+        with contextlib.chdir(self.directory):
+            self.assertIn("ok: raft.conf: ", self.ended("--check-config")[1])
+            self.config.unlink()
+            _, printed = self.ended("--check-config")
+        self.assertIn("no configuration file: server 127.0.0.1:29922, first members 127.0.0.1:29922,", printed)
 
     def test_making_the_service_has_no_side_effects(self) -> None:
         """`twistd` may fork afterwards. Threads would be lost, and open files shared."""

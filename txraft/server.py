@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, cast
 
 from twisted.application.service import MultiService, Service
-from twisted.internet.defer import Deferred, execute
+from twisted.internet.defer import Deferred, execute, gatherResults
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from twisted.internet.task import LoopingCall
@@ -26,6 +26,7 @@ from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.open_files import LimitedFactory, Peers
+from txraft.supervision import notify
 
 log = Logger()
 
@@ -90,10 +91,35 @@ class ServerService(MultiService):
         super().startService()
         self._node.when_failed().addCallback(self._failed)
 
+    def stopService(self) -> Deferred[Any]:
+        """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
+        stop = super().stopService
+        successor = _successor(self._node)
+        if successor is None:
+            return stop()
+        log.info("transferring the leadership to {successor} before the stop", successor=successor)
+        transfer = self._node.transfer_leadership(successor)
+        transfer.addErrback(lambda failure: log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()))
+        return transfer.addCallback(lambda _: stop())
+
     def _failed(self, error: FatalError) -> None:
         advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
         log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=advice)
         self._on_failure()
+
+
+def _successor(node: RaftNode) -> str | None:
+    """Return the connected voter with the longest log, or None if there is none, or `node` doesn't lead."""
+    status = node.status()
+    if status.role != "leader":
+        return None
+    timeout_s = node.settings.max_election_timeout / 1000
+    voters = {
+        member.server_id: member.match_index or 0
+        for member in status.members
+        if member.role == "voter" and member.link == "connected" and (member.silent_s or 0) < timeout_s
+    }
+    return status.transfer_to or max(voters, key=voters.__getitem__, default=None)
 
 
 class ServerProcess(ServerService):
@@ -123,8 +149,15 @@ class ServerProcess(ServerService):
         self._try(super().privilegedStartService)
 
     def startService(self) -> None:
-        """Start all parts."""
+        """Start all parts. Tell systemd when the ports accept clients."""
         self._try(super().startService)
+        accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]
+        gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop all parts."""
+        notify("STOPPING=1")
+        return super().stopService()
 
     def _try(self, start: Callable[[], None]) -> None:
         try:
@@ -175,6 +208,7 @@ class FrontEnd(Part):
 
     :param secure: wraps the factory of each port, so that its connections have TLS.
     :param check: gets the address of each port that was opened. Raises `TxraftError` if it must not be open.
+    :ivar accepting: fires when the ports accept connections.
     """
 
     def __init__(
@@ -191,6 +225,7 @@ class FrontEnd(Part):
         self._reactor = reactor
         self._node = node
         self._ports: list[IListeningPort] = []
+        self.accepting: Deferred[None] = Deferred()
 
     def startService(self) -> None:
         """Start the children, and accept connections later."""
@@ -232,6 +267,7 @@ class FrontEnd(Part):
             return
         for port in self._ports:
             self._reactor.addReader(port)
+        self.accepting.callback(None)
 
 
 class FileCheck(Service):
@@ -251,6 +287,21 @@ class FileCheck(Service):
         super().stopService()
         if self._check.running:
             self._check.stop()
+
+
+class Greeting(Service):
+    """Logs which server has started, and warnings about its configuration."""
+
+    def __init__(self, summary: str, warnings: Callable[[], Sequence[str]]) -> None:
+        self._summary = summary
+        self._warnings = warnings
+
+    def startService(self) -> None:
+        """Log."""
+        super().startService()
+        log.info("{summary}", summary=self._summary)
+        for sentence in self._warnings():
+            log.warn("{sentence}", sentence=sentence)
 
 
 def unchanged(factory: IProtocolFactory) -> IProtocolFactory:

@@ -32,26 +32,34 @@ from txraft.admin.http.gate import Gate, read_token
 from txraft.admin.http.service import AdminService, host_names
 from txraft.admin.operations import Operations
 from txraft.admin.private_files import read_private
+from txraft.config import report
 from txraft.config.disk import make_store
 from txraft.config.keys import Config
 from txraft.config.plugins import command_from_text, find_state_machine, id_of, installed_state_machines
-from txraft.config.reading import check_client_port, load_config
+from txraft.config.reading import NotInDns, check_client_port, load_config
+from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
-from txraft.net.addresses import format_address, is_loopback, parse_address
+from txraft.net.addresses import parse_address
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
 from txraft.node.settings import NodeSettings
 from txraft.open_files import Peers, raise_open_files_limit
-from txraft.server import FileCheck, FrontEnd, Part, ReservedPort, ServerProcess, unchanged
+from txraft.plain_ports import PlainPorts
+from txraft.server import FileCheck, FrontEnd, Greeting, Part, ReservedPort, ServerProcess, unchanged
 from txraft.signals import Reload, handle_signals, open_log
 from txraft.storage.writer import WriterThread
+from txraft.supervision import remove_stale_pid_file
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.port import client_service
 
 if TYPE_CHECKING:
     from txraft.net.tls import Credentials, Tls
+
+DNS_WAIT_S = 120.0
+"""How long to wait for this server's own name. Kubernetes may remember for 30 s that a name is unknown."""
+DNS_RETRY_S = 0.5
 
 MIN_CONNECT_S = 0.75
 """
@@ -74,9 +82,9 @@ class Options(usage.Options):
 
     synopsis = "[options]"
     longdesc = "Runs one server of a Raft cluster."
-    optParameters = [["config", "c", None, "Path of the configuration file, such as raft.conf."]]
+    optParameters = [["config", "c", None, "The configuration file (default: raft.conf, if there is one)."]]
     optFlags = [
-        ["check-config", None, "Check the configuration and exit. Nothing is started or created."],
+        ["check-config", None, "Check the configuration, show where each value is from, and exit."],
         ["list-state-machines", None, "List the installed state machines and exit."],
     ]
 
@@ -86,7 +94,7 @@ class Options(usage.Options):
         self.plan: Plan | None = None
 
     def opt_set(self, setting: str) -> None:
-        """key=value, which replaces the value in the configuration file. You can repeat this option."""
+        """key=value replaces the value in the file or the environment, and key= removes it. Can be repeated."""
         self.overrides.append(setting)
 
     def opt_version(self) -> None:
@@ -107,21 +115,39 @@ class Options(usage.Options):
             for plugin in installed_state_machines():
                 print(f"{plugin.name:16} {plugin.description}")
             sys.exit(0)
-        if self["config"] is None:
-            raise usage.UsageError("--config is missing; use --config raft.conf")
+        self["config"] = self["config"] or default_file()
         try:
-            self.plan = make_plan(self["config"], self.overrides)
+            self.plan = self._make_plan(0 if self["check-config"] else DNS_WAIT_S)
         except CannotStart as error:
             raise SystemExit(str(error)) from None
         if self["check-config"]:
-            makeService(self)
-            print(describe(self.plan))
+            print("\n".join(check(self.plan)))
             sys.exit(0)
+        if self.parent is not None and self.parent["pidfile"]:
+            remove_stale_pid_file(self.parent["pidfile"])
+
+    def _make_plan(self, wait_s: float) -> Plan:
+        """Try for `wait_s` while this server's own name isn't in DNS."""
+        deadline, has_told = time.monotonic() + wait_s, False
+        while True:
+            try:
+                return make_plan(self["config"], self.overrides)
+            except NotYetInDns as error:
+                if time.monotonic() >= deadline:
+                    raise
+                if not has_told:
+                    print(f"{error}; trying again for {wait_s:g} s", file=sys.stderr, flush=True)
+                has_told = True
+            time.sleep(DNS_RETRY_S)
 
 
-def make_plan(path: str, overrides: Sequence[str] = (), plugin: IStateMachinePlugin | None = None) -> Plan:
+class NotYetInDns(CannotStart):
+    """Nothing is wrong with the configuration, but this server's own name can't be resolved."""
+
+
+def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMachinePlugin | None = None) -> Plan:
     """
-    Read and check the configuration at `path`.
+    Read and check the configuration. For `path` and `overrides`, see `load_config`.
 
     :param plugin: the state machine; None for the one that the configuration names.
     :raises CannotStart: the configuration has errors. The message has one line for each.
@@ -131,24 +157,34 @@ def make_plan(path: str, overrides: Sequence[str] = (), plugin: IStateMachinePlu
     try:
         config = load_config(path, overrides, lambda wanted: str(find(wanted).name))
     except ExceptionGroup as problems:
-        raise CannotStart("\n".join(str(problem) for problem in problems.exceptions)) from None
+        kind = NotYetInDns if all(isinstance(problem, NotInDns) for problem in problems.exceptions) else CannotStart
+        raise kind("\n".join(str(problem) for problem in problems.exceptions)) from None
+    if path is not None and not config.places and not overrides and not os.path.exists(config.core_map_file):
+        raise CannotStart(
+            f"{path}: this file has no settings, so the server would wait for ever. For a cluster of one, add the line "
+            "servers=127.0.0.1. `raftctl init` writes a file for several servers"
+        )
     return Plan(config, find(config.state_machine))
 
 
-def describe(plan: Plan) -> str:
-    """Return the line that `--check-config` prints for a valid configuration."""
-    config = plan.config
-    if os.path.exists(config.core_map_file):
-        members = "members as in its data"
-    elif config.founders:
-        members = f"first members {', '.join(config.founders)}"
-    else:
-        members = "waits until a cluster adds it"
-    safety = "" if config.fsync else "; UNSAFE: fsync=no"
-    return (
-        f"ok: {config.file}: server {config.server_id}, {members}, state machine {plan.plugin.name}, "
-        f"data in {config.data_dir}{safety}"
-    )
+def check(plan: Plan) -> list[str]:
+    """
+    Return the lines that `--check-config` prints. Nothing is started or created.
+
+    :raises SystemExit: the server can't be made.
+    """
+    from twisted.internet import reactor
+
+    config, server = plan.config, _make_or_exit(plan, reactor)
+    warnings = [f"warning: {sentence}" for sentence in (*report.warnings(config), *server.warnings())]
+    return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings]
+
+
+def _make_or_exit(plan: Plan, reactor: Any) -> Server:
+    try:
+        return make_server(plan, reactor)
+    except CannotStart as error:
+        raise SystemExit(str(error)) from None
 
 
 def makeService(options: Options) -> IService:
@@ -160,10 +196,7 @@ def makeService(options: Options) -> IService:
     from twisted.internet import reactor
 
     assert options.plan is not None, "postOptions comes first"
-    try:
-        server = make_server(options.plan, reactor)
-    except CannotStart as error:
-        raise SystemExit(str(error)) from None
+    server = _make_or_exit(options.plan, reactor)
     effects = reload_effects(server.transport, server.http, server.tls)
     reload = Reload(options.plan.config, config_reader(options, reactor), effects)
     join = functools.partial(join_process, reactor, options.parent, reload)
@@ -178,6 +211,7 @@ class Server:
     :ivar http: None if the admin HTTP is off.
     :ivar tls: None if connections aren't encrypted.
     :ivar parts: everything that has to be started, in this order.
+    :ivar warnings: returns sentences about its encryption, for `why`.
     """
 
     node: RaftNode
@@ -185,6 +219,7 @@ class Server:
     http: AdminService | None
     tls: Tls | None
     parts: Sequence[Part]
+    warnings: Callable[[], Sequence[str]] = tuple
 
 
 def make_server(plan: Plan, reactor: Any) -> Server:
@@ -194,22 +229,22 @@ def make_server(plan: Plan, reactor: Any) -> Server:
     :raises CannotStart: a key of the state machine is wrong, or a file with a token, passwords or keys. The message
         names the line in raft.conf.
     """
-    config, plugin = plan.config, plan.plugin
+    config, plugin, plain = plan.config, plan.plugin, PlainPorts(plan.config)
     try:
         machine = plugin.build(config.machine_options)
         rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
-        check_encryption(config, rpc_key, config.rpc_bind_ip, config.rpc_port)
+        plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure = tls.client_listener if tls is not None else unchanged
         secure_rpc = tls.listener if tls is not None else unchanged
         rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
         transport = make_transport(config, rpc_port, reactor, tls)
         node = make_node(config, machine, transport, reactor, id_of(plugin))
-        front_end, front_end_key = make_front_end(plugin, node, machine, config, reactor)
+        front_end, front_end_key = make_front_end(plugin, node, machine, config, reactor, plain)
         read_command = functools.partial(command_from_text, plugin, config.machine_options)
-        warnings = tls.warnings if tls is not None else tuple
+        warnings = tls.warnings if tls is not None else plain.warnings
         operations = Operations(node, transport.probe, read_command=read_command, warnings=warnings)
-        http_port, http = make_http(config, operations, reactor, secure)
+        http_port, http = make_http(config, operations, reactor, plain, secure)
         manholes = make_manholes(config, operations, reactor)
     except ConfigError as error:
         raise CannotStart(str(config.located(error))) from None
@@ -226,21 +261,29 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         (front_end, front_end_key),
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
+        (Greeting(report.summary(config, plugin.name), lambda: [*report.warnings(config), *warnings()]), "data_dir"),
     )
     # The state machine's plugin may open ports that it hasn't declared.
-    check = functools.partial(check_encryption, config, "state_machine")
+    check = functools.partial(plain.check, "state_machine")
+    parts = _parts(config, services, front_end, lambda where: FrontEnd(where, reactor, node, secure, check))
+    return Server(node, transport, http, tls, parts, warnings)
+
+
+def _parts(
+    config: Config, services: Sequence[tuple[Any, str]], front_end: Any, make_front: Callable[[str], FrontEnd]
+) -> list[Part]:
+    """Return a part for each service that isn't None. If it can't start, the error has the line of its key."""
     parts: list[Part] = []
     for service, key in services:
         if service is not None:
             where = config.places.get(key, key)
-            is_front_end = service is front_end
-            parts.append(FrontEnd(where, reactor, node, secure, check) if is_front_end else Part(where))
+            parts.append(make_front(where) if service is front_end else Part(where))
             service.setServiceParent(parts[-1])
-    return Server(node, transport, http, tls, parts)
+    return parts
 
 
 def make_front_end(
-    plugin: IStateMachinePlugin, node: RaftNode, machine: IStateMachine, config: Config, reactor: Any
+    plugin: IStateMachinePlugin, node: RaftNode, machine: IStateMachine, config: Config, reactor: Any, plain: PlainPorts
 ) -> tuple[Any, str]:
     """
     Return the service for the state machine's clients, or None, and the key in raft.conf that has its port.
@@ -259,14 +302,14 @@ def make_front_end(
         service = plugin.service(node, machine, config.machine_options)
     if hasattr(service, "listens_on"):
         check_client_port(config, key, *service.listens_on)
-        check_encryption(config, f"{plugin.name}_interface", *service.listens_on)
+        plain.check(f"{plugin.name}_interface", *service.listens_on)
     return service, key
 
 
 def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Config]]:
     """Return a function that reads the configuration again. It does so in a thread, as it may look up host names."""
     # twistd may change the directory later.
-    path, overrides = os.path.abspath(options["config"]), options.overrides
+    path, overrides = options["config"] and os.path.abspath(options["config"]), options.overrides
 
     def load() -> Config:
         return load_config(path, overrides, lambda wanted: str(find_state_machine(wanted).name))
@@ -329,6 +372,7 @@ def make_http(
     config: Config,
     operations: Operations,
     reactor: Any,
+    plain: PlainPorts,
     secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
 ) -> tuple[ReservedPort, AdminService] | tuple[None, None]:
     """
@@ -338,9 +382,9 @@ def make_http(
     """
     if config.http_server_port is None:
         return None, None
-    check_encryption(config, "http_bind_ip", config.http_bind_ip, config.http_server_port)
+    plain.check("http_bind_ip", config.http_bind_ip, config.http_server_port)
     token = read_token(config.admin_token_file) if config.admin_token_file is not None else None
-    names = host_names(config.server_id, config.admin_address)
+    names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
     gate = Gate(names, operations.is_member, token, _monitor_token(config))
     port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port, secure)
     return port, AdminService(reactor, operations, gate, port, config.admin_address, config.snapshot_bandwidth)
@@ -370,20 +414,6 @@ def make_manholes(config: Config, operations: Operations, reactor: Any) -> list[
         by_ssh = manhole.by_ssh(port, config.manhole_host_key, config.manhole_authorized_keys)
         found.append((port, by_ssh, "manhole_ssh_port"))
     return found
-
-
-def check_encryption(config: Config, key: str, host: str, port: int) -> None:
-    """
-    Check that other machines can't connect to a port without encryption, unless the operator has accepted that.
-
-    :param key: the key in raft.conf that has the port's address.
-    :raises ConfigError: they can.
-    """
-    if config.tls_dir is None and not config.accept_no_tls and not is_loopback(host):
-        raise ConfigError(
-            f"{key}: other machines can connect to {format_address(host, port)} without encryption. Make certificates "
-            "with `raftctl certs`, and set tls_dir. If you trust the network, set accept_no_tls=yes instead"
-        )
 
 
 def make_tls(config: Config, reactor: Any) -> Tls | None:

@@ -8,6 +8,7 @@ import stat
 from contextlib import suppress
 
 from txraft.errors import ConfigError
+from txraft.text import decode
 
 _MAX_BYTES = 1 << 20
 
@@ -33,7 +34,7 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
     if len(content) > _MAX_BYTES:
         raise ConfigError(f"{key}: {path} has more than {_MAX_BYTES} bytes; is this the right file?")
     try:
-        return content.decode()
+        return decode(content)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}") from None
 

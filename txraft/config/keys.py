@@ -15,6 +15,7 @@ import attrs
 from txraft.config.values import (
     ADDRESS,
     ADDRESS_LIST,
+    HOST_LIST,
     IP_ADDRESS,
     LOOPBACK_ADDRESS,
     MILLISECONDS,
@@ -45,11 +46,15 @@ class Config:
     """
 
     file: str
-    """Path of raft.conf, as the caller gave it."""
+    """Path of raft.conf, as the caller gave it. Empty if there is no file."""
     machine_options: dict[str, str]
     """The state machine's own keys, which start with its name and `_`. Its plugin checks their values."""
     places: dict[str, str] = attrs.field(repr=False)
-    """Where each key was set, as `file:line` or `--set key`. Keys at their default are missing."""
+    """Where each key was set, as `file:line`, `TXRAFT_KEY` or `--set key`. Keys at their default are missing."""
+    texts: dict[str, str] = attrs.field(factory=dict, repr=False)
+    """The values of these keys, as they were written."""
+    warnings: tuple[str, ...] = ()
+    """Sentences about settings that work, but probably not as the user wanted."""
 
     interface: str = key(
         ADDRESS,
@@ -109,6 +114,13 @@ class Config:
         "yes: also accept connections without encryption, and use them to servers that have no tls_dir yet. Set it "
         "while you change a running cluster to encryption, or if you trust your network. Without tls_dir and this key, "
         "a server listens on loopback addresses only.",
+    )
+    accept_no_client_certificate: bool = key(
+        YES_NO,
+        "no",
+        "yes: with tls_dir, a client needs no certificate if it logs in with a user and a password, as in "
+        "rediss://user:password@host. While the cluster has no users, such clients are refused. Servers and operators "
+        "still need their certificates.",
     )
     data_dir: str = key(
         PATH,
@@ -238,6 +250,13 @@ class Config:
         "127.0.0.1",
         "IP address on which http_server_port listens. Change it to manage this server from other machines. They "
         "then need an operator's certificate, or with accept_no_tls=yes, the secret in admin_token_file.",
+    )
+    http_host_names: tuple[str, ...] | None = key(
+        HOST_LIST,
+        None,
+        "More host names under which the admin port is reached, such as that of a load balancer. It always answers to "
+        "IP addresses, localhost and this server's own names. It refuses all others, so that a web page can't reach "
+        "it through your browser.",
     )
     admin_token_file: str | None = key(
         PATH,

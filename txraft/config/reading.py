@@ -1,12 +1,14 @@
 """
-Reads raft.conf into a `Config`: the lines, the value of each key, and the rules between keys.
+Makes a `Config` from raft.conf, the environment and `--set`: the value of each key, and the rules between keys.
 
-A line is `key=value`, or a comment that starts with `#`, or blank. Spaces around key and value don't count.
+`txraft.config.sources` finds the settings, and `txraft.config.values` reads their values.
 """
 
 from __future__ import annotations
 
+import difflib
 import functools
+import glob
 import itertools
 import os
 import re
@@ -17,25 +19,32 @@ from typing import Any
 import attrs
 
 from txraft.config.keys import KEYS, Config
-from txraft.config.values import show_size, unknown_key
+from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides, plain_name
+from txraft.config.values import PATH, show_size, unknown_key
 from txraft.errors import ConfigError
-from txraft.net.addresses import format_address, interface_address, is_loopback, is_wildcard, parse_address
+from txraft.net.addresses import (
+    UnknownName,
+    format_address,
+    interface_address,
+    is_loopback,
+    is_wildcard,
+    look_up,
+    parse_address,
+)
+from txraft.text import decode
 
 ENVELOPE_BYTES = 4096
 """A message may be longer than the commands in it by this much."""
 
+MAX_FILE_BYTES = 1 << 20
+
 _RELATIVE_TO_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir", "manhole_host_key")
-_RELATIVE_TO_FILE = (
-    "tls_dir",
-    "admin_token_file",
-    "monitor_token_file",
-    "manhole_password_file",
-    "manhole_authorized_keys",
-)
+"""All other paths start at the directory of the file."""
 
 _PORTS = (
     ("rpc_port", "rpc_bind_ip"),
     ("http_server_port", "http_bind_ip"),
+    ("metrics_port", "metrics_bind_ip"),
     ("manhole_port", "manhole_bind_ip"),
     ("manhole_ssh_port", "manhole_ssh_bind_ip"),
 )
@@ -44,13 +53,8 @@ _PORTS = (
 _SAME_PORT = "{0} and {1} are the same port on the same address; change one of them"
 
 
-@attrs.frozen
-class Setting:
-    """One `key=value`. `where` is `file:line`, or `--set key` if it is from the command line."""
-
-    name: str
-    value: str
-    where: str
+class NotInDns(ConfigError):
+    """This server's own name can't be resolved. In a container that has just started, it soon may be."""
 
 
 @attrs.frozen
@@ -222,114 +226,248 @@ _RULES = (
 
 
 def load_config(
-    path: str, overrides: Iterable[str] = (), machine_name: Callable[[str], str | None] = lambda value: value
+    path: str | None, overrides: Iterable[str] = (), machine_name: Callable[[str], str | None] = lambda value: value
 ) -> Config:
     """
-    Read and check the file at `path`. Nothing is created.
+    Read and check the file at `path`, and the variables of the environment. Nothing is created.
 
-    :param overrides: `key=value` from the command line. They replace values of the file.
+    :param path: None if there is no file. Then relative paths start at the current directory, and a server on a
+        loopback address is a cluster of one, unless `servers` is set or removed.
+    :param overrides: `key=value` from the command line. They replace all other values. `key=` removes a key.
     :param machine_name: returns the state machine's name for the value of `state_machine`, or raises `ConfigError`. If
         it returns None, the state machine isn't needed, and unknown keys may be its own.
     :raises ExceptionGroup: of one `ConfigError` for each problem.
     """
+    if path is None:
+        return parse_config("", "", overrides, machine_name, os.environ)
     try:
-        with open(path, encoding="utf-8-sig") as file:
-            text = file.read()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else f"byte {error.start} isn't UTF-8"
-        raise ExceptionGroup(path, [ConfigError(f"can't read this file: {reason}", path)]) from None
-    return parse_config(text, path, overrides, machine_name)
+        with open(path, "rb") as file:
+            content = file.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        advice = "; `raftctl init` writes one" if isinstance(error, FileNotFoundError) else ""
+        raise ExceptionGroup(path, [ConfigError(f"can't read this file: {error.strerror}{advice}", path)]) from None
+    # A comment may be in any encoding. A value with such bytes is refused.
+    text = decode(content, "replace")
+    if len(content) > MAX_FILE_BYTES or "\0" in text:
+        raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
+    return parse_config(text, path, overrides, machine_name, os.environ)
 
 
 def parse_config(
-    text: str, path: str, overrides: Iterable[str] = (), machine_name: Callable[[str], str | None] = lambda value: value
+    text: str,
+    path: str,
+    overrides: Iterable[str] = (),
+    machine_name: Callable[[str], str | None] = lambda value: value,
+    environ: Mapping[str, str] | None = None,
 ) -> Config:
-    """Do the same as `load_config`, for a file at `path` that contains `text`."""
-    problems: list[ConfigError] = []
-    found = _by_name(_read_lines(text, path, problems), problems)
-    found |= _by_name(_read_overrides(overrides, problems), problems)
-    options = _machine_options(found, machine_name, problems)
-    values = {name: _value(name, found, problems) for name in KEYS}
+    """Do the same as `load_config`, for a file at `path` that contains `text`, and for these variables."""
+    reading = _Reading(path)
+    problems = reading.problems
+    reading.add(from_file(text, path, problems))
+    reading.add(from_environment(environ or {}))
+    reading.add(from_overrides(overrides, problems))
+    options = reading.machine_options(machine_name)
+    values = reading.values()
     if not problems:
-        _resolve(values, path, found, problems)
+        reading.resolve_addresses(values)
     if problems:
         raise ExceptionGroup(path, problems)
-    places = {name: setting.where for name, setting in found.items()}
-    config = Config(file=path, machine_options=options, places=places, **values)
+    config = Config(
+        file=path,
+        machine_options=options,
+        places={name: reading.found[name].where for name in reading.texts},
+        texts=reading.texts,
+        warnings=tuple(reading.warnings),
+        **values,
+    )
     for rule in _RULES:
         if not rule.holds(config):
-            shown = [f"{name}={_show(getattr(config, name))}" for name in rule.keys]
-            problems.append(ConfigError(rule.problem.format(*shown), _where(rule.keys, found, path)))
+            shown = [f"{name}={show_value(getattr(config, name))}" for name in rule.keys]
+            reading.refuse(rule.problem.format(*shown), *rule.keys)
     if problems:
         raise ExceptionGroup(path, problems)
     return config
 
 
-def _read_lines(text: str, file: str, problems: list[ConfigError]) -> list[Setting]:
-    """Return the settings in `text`, in order. Add lines that can't be understood to `problems`."""
-    settings: list[Setting] = []
-    for number, line in enumerate(text.splitlines(), start=1):
-        stripped = line.strip()
-        if stripped and not stripped.startswith("#"):
-            _append_setting(settings, stripped, f"{file}:{number}", problems)
-    return settings
+class _Reading:
+    """The settings that were found so far, and what is wrong with them. `path` is empty if there is no file."""
 
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.found: dict[str, Setting] = {}
+        self.problems: list[ConfigError] = []
+        self.warnings: list[str] = []
 
-def _read_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> list[Setting]:
-    """Do the same for each `--set key=value` of the command line."""
-    settings: list[Setting] = []
-    for override in overrides:
-        where = f"--set {override.partition('=')[0].strip()}"
-        _append_setting(settings, override, where, problems)
-    return settings
+    @property
+    def texts(self) -> dict[str, str]:
+        """The value of each key that is set, as it was written."""
+        return {name: setting.value for name, setting in self.found.items() if setting.value is not None}
 
+    def where(self, *keys: str) -> str:
+        """Return the place of the first of `keys` that is set, or the path of the file if none is."""
+        return next((self.found[key].where for key in keys if key in self.found), self.path)
 
-def _append_setting(settings: list[Setting], line: str, where: str, problems: list[ConfigError]) -> None:
-    name, equals, value = (part.strip() for part in line.partition("="))
-    if not equals or not name:
-        problems.append(ConfigError(f"{line!r} is not key=value", where))
-    elif re.search(r"\s#", value):
-        # Otherwise, the server would create a directory with the name "raft-data # here".
-        problems.append(ConfigError(f"{name}={value} has a comment; write it on a line of its own", where))
-    else:
-        settings.append(Setting(name, value, where))
+    def refuse(self, problem: str, *keys: str) -> None:
+        self.problems.append(ConfigError(problem, self.where(*keys)))
 
+    def warn(self, problem: str, key: str) -> None:
+        self.warnings.append(str(ConfigError(problem, self.where(key))))
 
-def _by_name(settings: Sequence[Setting], problems: list[ConfigError]) -> dict[str, Setting]:
-    """Return the settings by key. Add repeated keys to `problems`."""
-    found: dict[str, Setting] = {}
-    for setting in settings:
-        if setting.name in found:
-            first = found[setting.name].where
-            problems.append(ConfigError(f"{setting.name} is already set at {first}; remove one line", setting.where))
+    def add(self, settings: Sequence[Setting]) -> None:
+        """Add the settings of one source. They replace those of earlier sources."""
+        new: dict[str, Setting] = {}
+        for setting in settings:
+            name = plain_name(setting.name)
+            if name in new:
+                problem = f"{name} is already set at {new[name].where}; remove one line"
+                self.problems.append(ConfigError(problem, setting.where))
+            elif "\ufffd" in (setting.value or ""):
+                self.problems.append(ConfigError(f"the value of {name} isn't UTF-8; type it again", setting.where))
+            else:
+                new[name] = setting
+        self.found |= new
+
+    def machine_options(self, machine_name: Callable[[str], str | None]) -> dict[str, str]:
+        """
+        Return the state machine's own settings, and refuse other unknown keys.
+
+        If the state machine itself isn't known, that is the only problem: then any key could be one of its own.
+        """
+        wanted = self._value("state_machine")
+        try:
+            machine = wanted and machine_name(wanted)
+        except ConfigError as error:
+            self.refuse(error.problem, "state_machine")
+            return {}
+        if machine is None:
+            return {}
+        options, prefix = {}, f"{machine}_"
+        for name, setting in list(self.found.items()):
+            if name in KEYS:
+                continue
+            if not name.startswith(plain_name(prefix)):
+                self._refuse_unknown(name, machine, machine_name)
+            elif setting.value is not None:
+                # A plugin may spell its keys in its own way.
+                own = setting.name if setting.name.startswith(prefix) else prefix + name[len(prefix) :]
+                options[own] = setting.value
+                self.found[own] = self.found.pop(name)
+        return options
+
+    def _refuse_unknown(self, name: str, machine: str, machine_name: Callable[[str], str | None]) -> None:
+        similar = difflib.get_close_matches(name, [*KEYS, f"{machine}_port"], n=1, cutoff=0.75)
+        if not self.found[name].is_variable:
+            self.refuse(_unknown_key(name, machine, machine_name), name)
+        elif similar:
+            self.refuse(f"unknown variable; did you mean {PREFIX}{similar[0].upper()}?", name)
         else:
-            found[setting.name] = setting
-    return found
+            # A script may have variables of its own, such as TXRAFT_VERSION.
+            self.warn(f"this variable is ignored, because there is no key {name}", name)
+            del self.found[name]
+
+    def values(self) -> dict[str, Any]:
+        """Return the value of each key, with absolute paths."""
+        paths = dict.fromkeys(["data_dir", *(name for name, key in KEYS.items() if key.kind is PATH)])
+        values = {name: self._value(name) for name in KEYS if name not in paths}
+        home = os.path.dirname(os.path.abspath(self.path)) if self.path else os.getcwd()
+        for name in paths:
+            values[name] = self._path(name, (values["data_dir"] or home) if name in _RELATIVE_TO_DATA_DIR else home)
+        return values
+
+    def _value(self, name: str) -> Any:
+        """Return the value of a key, or its default. None means that it isn't set, or that it is refused."""
+        text = self.texts.get(name, KEYS[name].default)
+        try:
+            return None if text is None else KEYS[name].parse(name, text)
+        except ConfigError as error:
+            if all(error.problem != known.problem for known in self.problems):
+                self.refuse(error.problem, name)
+            return None
+
+    def _path(self, name: str, directory: str) -> str | None:
+        """Return an absolute path. Earlier releases took quotes, `~` and comments as a part of the name."""
+        text = self.texts.get(name)
+        literal = os.path.normpath(os.path.join(directory, text or ""))
+        if not text or not _holds_data(literal):
+            path = self._value(name)
+            return path and os.path.normpath(os.path.join(directory, path))
+        with suppress(ConfigError):
+            if KEYS[name].parse(name, text) == text:
+                return literal
+        self.warn(
+            f"{name}={text} is taken literally, because there is data in {literal!r}. Stop the server, move the data "
+            f"to a plain name, and correct {name}",
+            name,
+        )
+        return literal
+
+    def resolve_addresses(self, values: dict[str, Any]) -> None:
+        """Make addresses canonical, and find out this server's id."""
+
+        def attempt(key: str, function: Callable[[], Any]) -> Any:
+            try:
+                return function()
+            except ValueError as error:
+                kind = NotInDns if isinstance(error, UnknownName) else ConfigError
+                self.problems.append(kind(f"{key}: {error}", self.where(key)))
+                return None
+
+        host = attempt("interface", lambda: interface_address(values["interface"]))
+        port, given = values["rpc_port"], values["server_id"]
+        values["servers"] = tuple(
+            attempt("servers", functools.partial(_server_id, text, port)) for text in values["servers"] or ()
+        )
+        if self.problems:
+            return
+        values["interface"], values["rpc_bind_ip"] = host, values["rpc_bind_ip"] or host
+        values["metrics_bind_ip"] = values["metrics_bind_ip"] or values["rpc_bind_ip"]
+        values["server_id"] = attempt("server_id", lambda: _server_id(given or format_address(host, port), port))
+        if not self.path and "servers" not in self.found and is_loopback(host):
+            values["servers"] = (values["server_id"],)
+        if not self.problems:
+            # A server that has started before ignores the list, so it may name anybody.
+            is_first_start = not os.path.exists(values["core_map_file"])
+            self._check_servers(values["servers"], values["server_id"], is_first_start)
+            self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
+
+    def _check_servers(self, servers: Sequence[str], server_id: str, is_first_start: bool) -> None:
+        # Of two names of one server, only one would ever answer.
+        addresses = [re.sub(r"^localhost:", "127.0.0.1:", server) for server in servers]
+        repeated = sorted({address for address in addresses if addresses.count(address) > 1})
+        if repeated:
+            self.refuse(f"servers: {', '.join(repeated)} is in the list more than once", "servers")
+        if not servers or server_id in servers or not is_first_start:
+            return
+        problem = f"servers={','.join(servers)} doesn't contain this server"
+        is_alias = re.sub(r"^localhost:", "127.0.0.1:", server_id) in addresses
+        if is_alias or all(is_loopback(_host(server)) != is_loopback(_host(server_id)) for server in servers):
+            self.refuse(f"{problem}; add {server_id}, or correct `interface`", "servers")
+        else:
+            self.warn(f"{problem}, so it waits for `raftctl add {server_id}`", "servers")
+
+    def _check_own_name(self, host: str, servers: Sequence[str], is_first_start: bool) -> None:
+        """Debian's /etc/hosts gives a machine's own name the address 127.0.1.1."""
+        addresses = look_up(host)
+        if is_loopback(host) or not addresses or not is_loopback(addresses[0]):
+            return
+        problem = (
+            f"interface={host} means {addresses[0]} on this machine, so other machines can't connect. Set "
+            f"rpc_bind_ip to this machine's address or to 0.0.0.0, or correct {host} in /etc/hosts"
+        )
+        others = (address for server in servers for address in look_up(_host(server)))
+        is_fatal = is_first_start and not all(map(is_loopback, others))
+        (self.refuse if is_fatal else self.warn)(problem, "interface")
 
 
-def _machine_options(
-    found: Mapping[str, Setting], machine_name: Callable[[str], str | None], problems: list[ConfigError]
-) -> dict[str, str]:
-    """
-    Return the state machine's own settings. Add other unknown keys to `problems`.
+def _holds_data(path: str) -> bool:
+    """Return True for a file, a directory that isn't empty, and the name of a log."""
+    with suppress(OSError, ValueError):
+        return bool(os.listdir(path))
+    return os.path.isfile(path) or ("\0" not in path and bool(glob.glob(f"{glob.escape(path)}.{'[0-9]' * 16}")))
 
-    If the state machine itself isn't known, that is the only problem: then any key could be one of its own.
-    """
-    chosen = found.get("state_machine")
-    try:
-        name = machine_name(chosen.value if chosen else str(KEYS["state_machine"].default))
-    except ConfigError as error:
-        problems.append(ConfigError(error.problem, chosen.where if chosen else ""))
-        return {}
-    if name is None:
-        return {}
-    options = {key: setting.value for key, setting in found.items() if key.startswith(f"{name}_") and key not in KEYS}
-    problems += (
-        ConfigError(_unknown_key(setting.name, name, machine_name), setting.where)
-        for setting in found.values()
-        if setting.name not in KEYS and setting.name not in options
-    )
-    return options
+
+def _host(server_id: str) -> str:
+    return parse_address(server_id, None)[0]
 
 
 def _unknown_key(key: str, machine: str, machine_name: Callable[[str], str | None]) -> str:
@@ -345,50 +483,6 @@ def _unknown_key(key: str, machine: str, machine_name: Callable[[str], str | Non
     return unknown_key(key, KEYS)
 
 
-def _value(name: str, found: Mapping[str, Setting], problems: list[ConfigError]) -> Any:
-    """Return the value of a key, or its default. None means that it isn't set, or that it is one of the `problems`."""
-    setting = found.get(name)
-    text = setting.value if setting else KEYS[name].default
-    if text is None:
-        return None
-    try:
-        return KEYS[name].parse(name, text)
-    except ConfigError as error:
-        problems.append(ConfigError(error.problem, setting.where if setting else ""))
-        return None
-
-
-def _resolve(values: dict[str, Any], path: str, found: Mapping[str, Setting], problems: list[ConfigError]) -> None:
-    """Make paths absolute and addresses canonical, and find out this server's id."""
-
-    def attempt(key: str, function: Callable[[], Any]) -> Any:
-        try:
-            return function()
-        except ValueError as error:
-            problems.append(ConfigError(f"{key}: {error}", _where([key], found, path)))
-            return None
-
-    home = os.path.dirname(os.path.abspath(path))
-    data_dir = values["data_dir"] = os.path.normpath(os.path.join(home, values["data_dir"]))
-    for directory, keys in ((data_dir, _RELATIVE_TO_DATA_DIR), (home, _RELATIVE_TO_FILE)):
-        for key in keys:
-            if values[key] is not None:
-                values[key] = os.path.normpath(os.path.join(directory, values[key]))
-
-    host = attempt("interface", lambda: interface_address(values["interface"]))
-    if values["rpc_bind_ip"] is None:
-        values["rpc_bind_ip"] = host
-    port = values["rpc_port"]
-    values["servers"] = tuple(
-        attempt("servers", functools.partial(_server_id, text, port)) for text in values["servers"] or ()
-    )
-    if not problems:
-        values["interface"] = host
-        given = values["server_id"]
-        values["server_id"] = attempt("server_id", lambda: _server_id(given or format_address(host, port), port))
-        _check_servers(values, _where(["servers"], found, path), problems)
-
-
 def _server_id(text: str, default_port: int) -> str:
     host, port = parse_address(text, default_port)
     if is_wildcard(host):
@@ -396,27 +490,10 @@ def _server_id(text: str, default_port: int) -> str:
     return format_address(host, port)
 
 
-def _check_servers(values: Mapping[str, Any], where: str, problems: list[ConfigError]) -> None:
-    servers, server_id = values["servers"], values["server_id"]
-    # Of two names of one server, only one would ever answer.
-    addresses = [re.sub(r"^localhost:", "127.0.0.1:", server) for server in servers]
-    repeated = sorted({address for address in addresses if addresses.count(address) > 1})
-    if repeated:
-        problems.append(ConfigError(f"servers: {', '.join(repeated)} is in the list more than once", where))
-    # A server that has started before ignores the list, so it may name anybody.
-    is_first_start = not os.path.exists(values["core_map_file"])
-    if servers and server_id and server_id not in servers and is_first_start:
-        problem = f"servers={','.join(servers)} doesn't contain this server; add {server_id}, or correct `interface`"
-        problems.append(ConfigError(problem, where))
-
-
-def _where(keys: Iterable[str], found: Mapping[str, Setting], path: str) -> str:
-    """Return the place of the first of `keys` that is set, or the path of the file if none is."""
-    return next((found[key].where for key in keys if key in found), path)
-
-
-def _show(value: object) -> str:
+def show_value(value: object) -> str:
     """Return a value as it is spelt in raft.conf. None gives an empty string."""
     if isinstance(value, bool):
         return "yes" if value else "no"
+    if isinstance(value, tuple):
+        return ",".join(value)
     return "" if value is None else str(value)

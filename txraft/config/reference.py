@@ -14,9 +14,11 @@ SHIPPED = {"servers": "127.0.0.1"}
 _PREAMBLE = """\
 # Configuration of a txraft server. Start it with: twistd -n raftcore --config raft.conf
 #
-# Each line is key=value. A line that starts with # is a comment.
+# Each line is key=value. # begins a comment. The environment variable TXRAFT_DATA_DIR replaces
+# data_dir, and so on for every key.
 # This file has every key. To change one, remove the # before it.
-# A size is a number of bytes, or ends in KiB, MiB or GiB.
+# A size is in bytes, unless it has a unit: 64 KiB, 10 MB, 1.5 GiB.
+# A time is in milliseconds, unless it has a unit: 150ms, 5s, 2min.
 """
 
 

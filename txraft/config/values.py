@@ -10,15 +10,40 @@ import difflib
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
 from typing import Any
 
 import attrs
 
 from txraft.errors import ConfigError
+from txraft.net.addresses import parse_address
 
-_SIZE = re.compile(r"([0-9]{1,15})\s*(KiB|MiB|GiB)?")
-_SIZE_FACTORS = {None: 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+_WHOLE = re.compile(r"[+-]?(\d{1,18}|[1-9]\d{0,2}([_, ]\d{3}){1,5})", re.ASCII)
+_AMOUNT = re.compile(r"(-?\d{1,15}(?:\.\d{1,9})?|\.\d{1,9})\s*([a-z]+)", re.ASCII)
+_BYTES = {"b": 1, "bytes": 1} | {
+    letter + ending: base**power
+    for power, letter in enumerate("kmgt", start=1)
+    for ending, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+}
+_MILLISECONDS = {
+    unit: factor
+    for units, factor in (
+        ("ms msec millisecond milliseconds", 1),
+        ("s sec secs second seconds", 1000),
+        ("m min mins minute minutes", 60_000),
+        ("h hr hour hours", 3_600_000),
+        ("d day days", 86_400_000),
+    )
+    for unit in units.split()
+}
+_YES = ("yes", "y", "true", "on", "1")
+_NO = ("no", "n", "false", "off", "0")
+_QUOTED = re.compile(r"""(?:"([^"]*)"|'([^']*)'|“([^”]*)”|‘([^’]*)’)\s*(?:;.*)?""")
+_VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})")
+_TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}@|<[\w -]+>|\{\w+\}")
+_NO_PART_OF_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|--|\w+=)""")
+"""What is more likely a comment, another setting or a stray quote than a part of a file's name."""
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
@@ -29,10 +54,14 @@ class Kind:
 
     `words` describes it in raft.conf. `parse` turns text into the value, or raises `ValueError` with the end of a
     sentence that starts with `key=text`, such as "is not a port; use 1 to 65535".
+
+    `plausible_ms` is None unless the value is a time. A number without a unit below it was probably meant as seconds.
     """
 
     words: str
     parse: Callable[[str], Any]
+    plausible_ms: int | None = None
+    is_list: bool = False
 
 
 @attrs.frozen
@@ -51,14 +80,59 @@ class Key:
 
     def parse(self, name: str, text: str) -> Any:
         """
-        Return the value that `text` means.
+        Return the value that `text` means. It may have quotes, variables such as `$HOME`, and a `; comment`.
 
         :raises ConfigError: it isn't one. The message shows key and text, and says what to use.
         """
         try:
-            return self.kind.parse(text)
+            return self.kind.parse(expand(_unwrap(text, self.kind)))
         except ValueError as error:
-            raise ConfigError(f"{name}={text} {error}") from None
+            shown = text if text.isprintable() else ascii(text)
+            raise ConfigError(f"{name}={shown} {error}") from None
+
+    def doubt(self, name: str, text: str) -> str:
+        """Return a sentence if a valid `text` probably isn't what the user meant, else an empty string."""
+        if self.kind.plausible_ms is None or not (number := expand(_unwrap(text, self.kind))).isdigit():
+            return ""
+        default_ms = self.kind.parse(self.default) if self.default else 0
+        if not 0 < int(number) < max(self.kind.plausible_ms, default_ms // 20):
+            return ""
+        return f"{name}={text} means {number} milliseconds; write {number}s for seconds, or {number}ms if it is right"
+
+
+def _unwrap(text: str, kind: Kind) -> str:
+    """Return a value without its quotes and its `; comment`."""
+    if quoted := _QUOTED.fullmatch(text):
+        value = quoted[quoted.lastindex or 1]
+    else:
+        value = re.split(r"\s;|;(?=\s|$)", text, maxsplit=1)[0].rstrip()
+    if kind.is_list and re.search(r";\s*\S", text):
+        # Read as a comment, `servers=a; b; c` would make a cluster of one.
+        raise ValueError("has a semicolon; write commas between the items, and # before a comment")
+    if not value.replace("\t", " ").replace("\xa0", " ").isprintable():
+        raise ValueError("has an invisible character, or isn't UTF-8; type it again")
+    if not quoted and kind is PATH and _NO_PART_OF_PATH.search(value):
+        raise ValueError("is ambiguous; write a space and # before a comment, or put the whole path in quotes")
+    return value
+
+
+def expand(text: str) -> str:
+    """
+    Replace `$NAME`, `${NAME}` and `${NAME:-default}` by variables of the environment.
+
+    :raises ValueError: a variable is missing, or `text` has a placeholder of another kind.
+    """
+
+    def value_of(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
+        value = os.environ.get(name) or match[3]
+        if value is None:
+            raise ValueError(f"needs the environment variable {name}, which is empty or not set")
+        return value
+
+    if placeholder := _TEMPLATE.search(_VARIABLE.sub("", text)):
+        raise ValueError(f"has a placeholder that nothing has filled in, at {placeholder[0]}; write the value")
+    return _VARIABLE.sub(value_of, text)
 
 
 def key(kind: Kind, default: str | None, help: str, section: str = "") -> Any:
@@ -77,11 +151,24 @@ def unknown_key(name: str, known: Iterable[str]) -> str:
     return f"unknown key {name}{f'; did you mean {similar[0]}?' if similar else ''}"
 
 
+def _whole_number(text: str) -> int | None:
+    return int(re.sub("[_, ]", "", text)) if _WHOLE.fullmatch(text) else None
+
+
 def _parse_whole(text: str, minimum: int, maximum: int, allowed: str) -> int:
-    if not re.fullmatch(r"-?\d{1,18}", text, re.ASCII):
+    value = _whole_number(text)
+    if value is None:
         raise ValueError(f"is not a whole number; use {allowed}")
-    _check_range(int(text), minimum, maximum, allowed)
-    return int(text)
+    _check_range(value, minimum, maximum, allowed)
+    return value
+
+
+def _amount(text: str, units: Mapping[str, int]) -> Decimal | None:
+    """Return a whole number, or a number with one of `units` in the smallest of them. None if `text` is neither."""
+    if (number := _whole_number(text)) is not None:
+        return Decimal(number)
+    match = _AMOUNT.fullmatch(text.lower().replace("\xa0", " "))
+    return Decimal(match[1]) * units[match[2]] if match and match[2] in units else None
 
 
 def _check_range(value: int, minimum: int, maximum: int, allowed: str) -> None:
@@ -97,23 +184,38 @@ def whole(minimum: int, maximum: int) -> Kind:
     return Kind(f"A number from {allowed}", lambda text: _parse_whole(text, minimum, maximum, allowed))
 
 
-def milliseconds(maximum: int = 3_600_000) -> Kind:
-    """Return the kind of times from 1 ms to `maximum` ms."""
-    allowed = f"1 to {maximum} ms, without a unit"
-    return Kind(f"Milliseconds, from 1 to {maximum}", lambda text: _parse_whole(text, 1, maximum, allowed))
+def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int = 0) -> Kind:
+    """Return the kind of times from `minimum` to `maximum` ms. A number without a unit is ms. See `Kind`."""
+    allowed = f"{show_time(minimum)} to {show_time(maximum)}"
+
+    def parse(text: str) -> int:
+        value = _amount(text, _MILLISECONDS)
+        if value is None or value != int(value):
+            raise ValueError(f"is not a time in whole milliseconds; use {allowed}, such as 150ms, 1.5s or 2min")
+        _check_range(int(value), minimum, maximum, allowed)
+        return int(value)
+
+    return Kind(f"A time from {allowed}", parse, plausible_ms)
+
+
+def show_time(ms: int) -> str:
+    """Return a time as raft.conf spells it, in the largest unit that divides it: 120000 is "2min"."""
+    unit = next(unit for unit in ("d", "h", "min", "s", "ms") if ms % _MILLISECONDS[unit] == 0)
+    return f"{ms // _MILLISECONDS[unit]}{unit}" if ms else "0"
 
 
 def size(minimum: int, maximum: int = 1 << 40) -> Kind:
-    """Return the kind of numbers of bytes from `minimum` to `maximum`. They may end in KiB, MiB or GiB."""
+    """Return the kind of numbers of bytes from `minimum` to `maximum`. 1 MB is 1000 kB, and 1 MiB is 1024 KiB."""
     allowed = f"{show_size(minimum)} to {show_size(maximum)}"
 
     def parse(text: str) -> int:
-        match = _SIZE.fullmatch(text)
-        if match is None:
-            raise ValueError(f"is not a size; use {allowed}, such as 4096, 64 KiB or 1 MiB")
-        value = int(match[1]) * _SIZE_FACTORS[match[2]]
-        _check_range(value, minimum, maximum, allowed)
-        return value
+        value = _amount(text, _BYTES)
+        if value is None and _amount(f"{text}b", _BYTES) is not None:
+            raise ValueError(f"is ambiguous; write {text.upper()}B for powers of 1000, or {text.upper()}iB for 1024")
+        if value is None:
+            raise ValueError(f"is not a size; use {allowed}, such as 4096, 64 KiB or 1.5 MB")
+        _check_range(int(value), minimum, maximum, allowed)
+        return int(value)
 
     return Kind(f"A size from {allowed}", parse)
 
@@ -121,7 +223,7 @@ def size(minimum: int, maximum: int = 1 << 40) -> Kind:
 def show_size(count: int) -> str:
     """Return `count` bytes as raft.conf spells them, in the largest unit that divides them: 65536 is "64 KiB"."""
     for unit in ("GiB", "MiB", "KiB"):
-        factor = _SIZE_FACTORS[unit]
+        factor = _BYTES[unit.lower()]
         if count and count % factor == 0:
             return f"{count // factor} {unit}"
     return str(count)
@@ -134,13 +236,13 @@ def _parse_port(text: str, allowed: str = "1 to 65535") -> int:
 
 
 def _parse_port_or_off(text: str) -> int | None:
-    return None if text == "off" else _parse_port(text, "1 to 65535, or off")
+    return None if text.lower() in ("off", "no", "false", "none") else _parse_port(text, "1 to 65535, or off")
 
 
 def _parse_yes_no(text: str) -> bool:
-    if text not in ("yes", "no"):
+    if text.lower() not in _YES + _NO:
         raise ValueError("is not valid; use yes or no")
-    return text == "yes"
+    return text.lower() in _YES
 
 
 def _parse_text(text: str) -> str:
@@ -151,20 +253,16 @@ def _parse_text(text: str) -> str:
 
 def parse_path(text: str) -> str:
     """
-    Return `text`, unless a shell would read it differently.
+    Return `text`, with the home directory in the place of a leading `~`.
 
-    `~` and `$HOME` aren't expanded: they differ between the user that runs the server and the one that runs `raftctl`.
-
-    :raises ValueError: `text` is empty, starts or ends with a quote, or has what a shell would expand.
+    :raises ValueError: `text` is empty, or there is no such home directory.
     """
-    _parse_text(text)
-    if text[0] in "\"'" or text[-1] in "\"'":
-        raise ValueError("has quotes; remove them")
-    if text.startswith("~") or re.search(r"`|\$[\w{(]", text):
-        expanded = os.path.expandvars(os.path.expanduser(text))
-        example = f", such as {expanded}" if os.path.isabs(expanded) and not re.search("[$`]", expanded) else ""
-        raise ValueError(f"is not expanded; write the whole path{example}")
-    return text
+    if text in ("None", "null"):
+        raise ValueError(f"is what a template writes for a missing value; write the path, or ./{text}")
+    path = os.path.expanduser(_parse_text(text))
+    if path.startswith("~"):
+        raise ValueError("begins with a home directory that doesn't exist; write the whole path")
+    return path
 
 
 def _parse_name(text: str) -> str:
@@ -174,11 +272,24 @@ def _parse_name(text: str) -> str:
 
 
 def _parse_list(text: str) -> tuple[str, ...]:
-    _parse_text(text)
-    parts = tuple(part.strip() for part in text.split(","))
+    # The brackets of a list in JSON or YAML, but not those of an IPv6 address.
+    if text.startswith("[") and text.endswith("]") and not re.match(r"\[[\da-fA-F.]*:[\da-fA-F.]*:[\w.:%]*\]", text):
+        text = text[1:-1].strip()
+    items = re.split(r"\s*,\s*|\s+", _parse_text(text).removesuffix(",").strip())
+    parts = tuple(item.strip("\"'") for item in items)
+    if "," in text and len(parts) > text.count(",") + 1:
+        raise ValueError("has commas and also spaces between addresses; write # before a comment")
     if not all(parts):
         raise ValueError("has an empty address; write one comma between two addresses")
     return parts
+
+
+def _parse_hosts(text: str) -> tuple[str, ...]:
+    items = _parse_list(text)
+    try:
+        return tuple(parse_address(item, 80)[0] for item in items)
+    except ValueError as error:
+        raise ValueError(f"is not a list of host names: {error}") from None
 
 
 def _parse_ip(text: str) -> str:
@@ -199,9 +310,10 @@ def one_of(*words: str) -> Kind:
     allowed = " or ".join(words)
 
     def parse(text: str) -> str:
-        if text not in words:
+        found = [word for word in words if word.lower() == text.lower()]
+        if not found:
             raise ValueError(f"is not valid; use {allowed}")
-        return text
+        return found[0]
 
     return Kind(allowed, parse)
 
@@ -216,4 +328,5 @@ PATH = Kind("A path", parse_path)
 ADDRESS = Kind("An address", _parse_text)
 IP_ADDRESS = Kind("An IP address", _parse_ip)
 LOOPBACK_ADDRESS = Kind("127.0.0.1 or ::1", _parse_loopback)
-ADDRESS_LIST = Kind("Addresses with commas between them", _parse_list)
+HOST_LIST = Kind("Host names with commas between them", _parse_hosts, is_list=True)
+ADDRESS_LIST = Kind("Addresses with commas between them", _parse_list, is_list=True)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import attrs
 from twisted.internet.endpoints import quoteStringArgument
 
-from txraft.config.values import PORT, Key, Kind, key, keys_of, size, unknown_key, whole
+from txraft.config.values import PORT, Key, Kind, key, keys_of, milliseconds, size, unknown_key, whole
 from txraft.errors import ConfigError
 from txraft.kv.machine import MAX_OVERHEAD_BYTES
 from txraft.net.addresses import format_address, interface_address, is_wildcard, parse_address
@@ -76,9 +76,9 @@ class KeyValueOptions:
         "reads nothing for 5 seconds. Raise it if clients send many requests before they read the first reply.",
     )
     idle_timeout: int = key(
-        whole(0, 10**9),
+        milliseconds(10**9, minimum=0, plausible_ms=10_000),
         "0",
-        "A client that sends no request for this many milliseconds is disconnected. 0 means never. A client whose "
+        "A client that sends no request for this long is disconnected. 0 means never. A client whose "
         "machine has vanished is always disconnected after about a minute.",
     )
 

@@ -19,6 +19,10 @@ _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
 MAX_HOST_BYTES = 253
 
 
+class UnknownName(ValueError):
+    """A host name can't be resolved."""
+
+
 def parse_address(text: str, default_port: int | None) -> tuple[str, int]:
     """
     Return the host and the port of an address.
@@ -60,10 +64,18 @@ def interface_address(name: str) -> str:
     try:
         socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
-        raise ValueError(
+        raise UnknownName(
             f"{name!r} is not a network interface of this machine, and can't be resolved as a host name: {error}"
         ) from None
     return host
+
+
+def look_up(host: str) -> list[str]:
+    """Return the IP addresses of a host, or none if its name can't be resolved. This can block."""
+    try:
+        return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    except OSError:
+        return []
 
 
 def is_wildcard(host: str) -> bool:

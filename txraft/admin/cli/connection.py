@@ -22,9 +22,10 @@ from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoi
 from txraft.admin.http.gate import read_token
 from txraft.admin.problems import NoAnswer
 from txraft.clock import use_monotonic_clock
-from txraft.config.keys import KEYS, Config
+from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
+from txraft.config.values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 
@@ -86,9 +87,9 @@ def server_id(text: str) -> str:
 
 
 def new_path(text: str) -> str:
-    """Return the path of a file or directory to create. It follows the rule for paths in raft.conf. For argparse."""
+    """Return the path of a file or directory to create. `~` and `$HOME` work as in raft.conf. For argparse."""
     try:
-        return str(KEYS["data_dir"].kind.parse(text))
+        return parse_path(expand(text))
     except ValueError as error:
         raise argparse.ArgumentTypeError(f"{text!r} {error}") from None
 

@@ -1,0 +1,50 @@
+"""What `--check-config` and the log say about a valid configuration."""
+
+from __future__ import annotations
+
+import os
+
+from txraft.config.keys import KEYS, Config
+from txraft.config.reading import show_value
+from txraft.kv.options import OPTIONS
+
+_KNOWN = KEYS | OPTIONS
+
+
+def summary(config: Config, machine: str) -> str:
+    """Return one line that says which server this is, and where its data is."""
+    if os.path.exists(config.core_map_file):
+        members = "members as in its data"
+    elif config.founders:
+        members = f"first members {', '.join(config.founders)}"
+    else:
+        members = "waits until a cluster adds it"
+    safety = "" if config.fsync else "; UNSAFE: fsync=no"
+    return (
+        f"{config.file or 'no configuration file'}: server {config.server_id}, {members}, state machine {machine}, "
+        f"data in {config.data_dir}{safety}"
+    )
+
+
+def origins(config: Config) -> list[str]:
+    """Return a line for each key that is set, with the value as it was understood, and with its source."""
+    settings = {name: f"{name}={_understood(config, name)}" for name in config.places}
+    width = min(60, max(map(len, settings.values()), default=0))
+    return [f"{setting:{width}}  # {config.places[name]}" for name, setting in settings.items()]
+
+
+def _understood(config: Config, name: str) -> str:
+    key, text = _KNOWN.get(name), config.texts[name]
+    if key is None:
+        return text
+    value = getattr(config, name) if name in KEYS else key.parse(name, text)
+    if key.kind.plausible_ms is not None:
+        return f"{value}ms"
+    return "off" if value is None else show_value(value)
+
+
+def warnings(config: Config) -> list[str]:
+    """Return a sentence for each setting that works, but probably not as the user wanted."""
+    known = {name: text for name, text in config.texts.items() if name in _KNOWN}
+    doubts = ((name, _KNOWN[name].doubt(name, text)) for name, text in known.items())
+    return [*config.warnings, *(f"{config.places[name]}: {doubt}" for name, doubt in doubts if doubt)]

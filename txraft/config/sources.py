@@ -1,0 +1,114 @@
+"""
+Where settings come from: the lines of raft.conf, the environment, and `--set`. A later source replaces an earlier one.
+
+This module finds keys and their texts. `txraft.config.values` says what a text means.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+
+import attrs
+
+from txraft.errors import ConfigError
+
+PREFIX = "TXRAFT_"
+DEFAULT_FILE = "raft.conf"
+
+_NO_KEY = re.compile(
+    r"""TXRAFT_(
+        CONFIG | TOKEN | TEST_.*
+        # Kubernetes sets these for each service whose name begins with txraft.
+        | (.*_)?SERVICE_(HOST|PORT.*) | (.*_)?PORT_\d+_(TCP|UDP).*
+    )""",
+    re.VERBOSE,
+)
+_SETTING = re.compile(r"""(?:export\s+)?(?:([^\s=:]+)\s*=|([A-Za-z][\w-]*)\s*:)(.*)""", re.DOTALL)
+_SECTION = re.compile(r"\[[\w .-]+\]\s*([#;].*)?")
+
+
+@attrs.frozen
+class Setting:
+    """
+    One `key=value`.
+
+    :ivar value: as it was written, but without a `# comment`. None removes the key.
+    :ivar where: `file:line`, the name of an environment variable, or `--set key`.
+    """
+
+    name: str
+    value: str | None
+    where: str
+
+    @property
+    def is_variable(self) -> bool:
+        """Whether it is from the environment."""
+        return self.where == PREFIX + self.name.upper()
+
+
+def default_file() -> str | None:
+    """Return the file to read if the user names none: $TXRAFT_CONFIG, or a raft.conf in the current directory."""
+    return os.environ.get(f"{PREFIX}CONFIG") or (DEFAULT_FILE if os.path.lexists(DEFAULT_FILE) else None)
+
+
+def from_file(text: str, file: str, problems: list[ConfigError]) -> list[Setting]:
+    """Return the settings in `text`, in order. Add lines that can't be understood to `problems`."""
+    settings: list[Setting] = []
+    section = ""
+    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
+        where = f"{file}:{number}"
+        if not line or line.startswith(("#", ";", "//")) or line == "---":
+            continue
+        if not _SECTION.fullmatch(line):
+            settings += _setting(line, where, problems)
+        elif section:
+            # They may be alternatives, such as [production] and [test].
+            problems.append(ConfigError(f"{line} is a second section, after {section}; remove both lines", where))
+        else:
+            section = line
+    return settings
+
+
+def from_environment(environ: Mapping[str, str]) -> list[Setting]:
+    """Return a setting for each variable such as TXRAFT_DATA_DIR."""
+    return [
+        Setting(name.removeprefix(PREFIX).lower(), _without_comment(value), name.upper())
+        for name, value in sorted(environ.items())
+        # Kubernetes sets TXRAFT_KV_PORT=tcp://... for a service txraft-kv.
+        if name.startswith(PREFIX) and not _NO_KEY.fullmatch(name) and not value.startswith("tcp://")
+        # Templates leave variables empty that aren't needed. But the default data_dir would be an empty store.
+        if value.strip() or name == f"{PREFIX}DATA_DIR"
+    ]
+
+
+def from_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> list[Setting]:
+    """Return a setting for each `--set key=value`. `key=` removes the key."""
+    return [
+        setting if override.partition("=")[2] else attrs.evolve(setting, value=None)
+        for override in overrides
+        for setting in _setting(override.strip(), f"--set {override.partition('=')[0].strip()}", problems)
+    ]
+
+
+def plain_name(name: str) -> str:
+    """Return the usual spelling of a key: `data_dir` for `DATA_DIR`, `data-dir` and `TXRAFT_DATA_DIR`."""
+    return name.removeprefix(PREFIX).lower().replace("-", "_")
+
+
+def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting]:
+    match = _SETTING.fullmatch(line)
+    if match is None:
+        shown = line if len(line) <= 80 else f"{line[:80]}..."
+        problems.append(ConfigError(f"{shown!r} is not key=value", where))
+        return []
+    return [Setting(match[1] or match[2], _without_comment(match[3]), where)]
+
+
+def _without_comment(value: str) -> str:
+    """A comment begins at a `#` after a space or a closing quote."""
+    quoted = re.match(r"""\s*("[^"]*"|'[^']*')""", value)
+    start = quoted.end() if quoted else 0
+    comment = re.search(r"^#|\s#" if quoted else r"\s#", value[start:])
+    return value[: start + comment.start() if comment else None].strip()

@@ -1,0 +1,38 @@
+"""What a server does for the program that starts it: systemd, or the engine of a container."""
+
+from __future__ import annotations
+
+import os
+import pathlib
+import socket
+from contextlib import suppress
+
+from twisted.logger import Logger
+
+log = Logger()
+
+
+def notify(state: str) -> None:
+    """Tell systemd a state such as `READY=1`, if the unit has `Type=notify`. See sd_notify(3)."""
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+            connection.sendto(state.encode(), socket.MSG_DONTWAIT, f"\0{address[1:]}" if address[0] == "@" else address)
+    except OSError as error:
+        log.warn("can't tell systemd {state}: {problem}", state=state, problem=str(error))
+
+
+def remove_stale_pid_file(path: str) -> None:
+    """
+    Remove the pid file of a server that was killed, if its number now belongs to this process or to another program.
+
+    In a container, each start has the same numbers, and `twistd` would take itself for the old server. The lock of the
+    data directory still keeps a second server out.
+    """
+    # twistd itself handles a file that is missing or damaged, and a number without a process.
+    with suppress(OSError, ValueError):
+        pid = int(pathlib.Path(path).read_text())
+        if pid in (os.getpid(), os.getppid()) or b"twistd" not in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes():
+            os.remove(path)
