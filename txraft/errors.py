@@ -83,6 +83,18 @@ class NotLeader(Refusal):
         self.admin_address = admin_address
 
 
+class Quarantined(NotLeader):
+    """
+    The state of this server differs from the other servers', so it gives clients no results. Nothing was done: repeat
+    the request at another server. `leader_id` is None unless the leader serves.
+    """
+
+    def __init__(self, leader_id: str | None, client_address: str = "", admin_address: str = "") -> None:
+        super().__init__(leader_id, client_address, admin_address)
+        other = f"the leader, {leader_id}" if leader_id else "another server"
+        self.args = (f"the state of this server differs from the others'; ask {other}",)
+
+
 class OutcomeUnknown(Refusal):
     """
     The command may be in the log, but this server can't tell whether it will be committed, or what its result was.
@@ -226,6 +238,10 @@ class UpgradePending(Refusal):
 
 class UserRefused(Refusal):
     """The cluster's users can't be changed like this. Nothing was done. The message says why."""
+
+
+class CheckRefused(Refusal):
+    """The replicas can't be compared or rebuilt as asked. Nothing was done. The message says why."""
 
 
 class ChangeRefused(Refusal):

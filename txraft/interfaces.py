@@ -100,6 +100,31 @@ class ITimedStateMachine(Interface):
         """
 
 
+class IComparedMachine(Interface):
+    """
+    Provide this beside `IStateMachine`, and the servers compare their states while they run. See docs/replicas.md.
+
+    Typed machines and the key-value store provide it.
+    """
+
+    digest_method = Attribute(
+        "A text that says how `digest` works, such as '1'. Change it whenever the same state gets another digest. "
+        "Servers with different texts aren't compared, so a rolling upgrade raises no false alarm."
+    )
+
+    def digest(progress: Callable[[int], None]) -> Mapping[str, bytes]:
+        """
+        Return bytes of any length for each part of the state, by name. An alarm names the parts that differ.
+
+        Equal states must give equal bytes in every process, also after `restore`. So sort the items of a set, and don't
+        use `hash` or `pickle`. Don't change the state. This may be called in a forked child, like `snapshot`.
+
+        :param progress: call it with the number of values that you are about to visit. At a large number, it raises an
+            exception, and the server calls `digest` again in a child. There it shows that the child is alive.
+        :raises Exception: this server's state counts as not checked.
+        """
+
+
 class SnapshotWay(Enum):
     """How a snapshot is written to disk while the server keeps working."""
 
@@ -486,6 +511,18 @@ class ISnapshotStore(Interface):
         snapshot is deleted.
 
         Returns a Deferred of an `IPartialSnapshot`. It fails with `StorageError`.
+        """
+
+
+class ISnapshotArchive(Interface):
+    """An `ISnapshotStore` provides this, too, if it can keep the old state of a server that is rebuilt."""
+
+    def set_aside(name: str, index: int) -> Deferred[ISnapshotStore]:
+        """
+        Make a place of this name for snapshots that must never be deleted, and return a Deferred of its store.
+
+        When this store gets a snapshot that includes the entry at `index`, its earlier ones move there. The Deferred
+        fails with `StorageError`.
         """
 
 

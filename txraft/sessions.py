@@ -14,8 +14,8 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
          wanted; then the command
     "u"  changes a user, see `txraft.users`
 
-**The table in a snapshot.** Each session is followed by its answers. The users come first, then the least
-recently used session:
+**The table in a snapshot.** Each session is followed by its answers. The users come first, then the
+comparisons of replicas (`txraft.comparisons`), then the least recently used session:
 
     "o"  a session: 8 bytes index, 4 nonce, 8 lowest sequence, 4 max_answers
     "a"  an answer: 8 bytes sequence, 4 length; then the answer, see `txraft.results`
@@ -34,6 +34,8 @@ import attrs
 import msgspec
 from twisted.python.failure import Failure
 
+from txraft.comparisons import LETTER as COMPARISONS
+from txraft.comparisons import ComparisonTable
 from txraft.errors import AnswerNotKept, Overloaded, SessionExpired
 from txraft.results import (
     MAX_ANSWER_BYTES,
@@ -202,6 +204,7 @@ class SessionTable:
 
     def __init__(self) -> None:
         self.users = UserTable()
+        self.comparisons = ComparisonTable()
         self._sessions: OrderedDict[Key, _Session] = OrderedDict()  # least recently used first
         self._images = 0
         self._answers_bytes = 0
@@ -335,11 +338,11 @@ class SessionTable:
         self._images += 1
         # Two lists are several times faster than one of (key, session) tuples.
         sessions = zip([*self._sessions], [*self._sessions.values()], strict=True)
-        return _chunks(chain(self.users.records(), _items(sessions)))
+        return _chunks(chain(self.users.records(), self.comparisons.records(), _items(sessions)))
 
     def chunks(self) -> Iterator[bytes]:
         """Return the same as `image`, at no extra cost. Use it up before the table changes."""
-        return _chunks(chain(self.users.records(), _items(self._sessions.items())))
+        return _chunks(chain(self.users.records(), self.comparisons.records(), _items(self._sessions.items())))
 
     def add(self, chunk: bytes) -> None:
         """
@@ -363,6 +366,8 @@ class SessionTable:
             elif letter == LETTER:
                 change, at = UserChange.read(chunk, at)
                 self.users.apply(change)
+            elif letter == COMPARISONS:
+                at = self.comparisons.read(chunk, at)
             elif letter == _ANSWERED and session is not None:
                 sequence, length = _ANSWER.unpack_from(chunk, at + 1)
                 at += 1 + _ANSWER.size + length
@@ -376,6 +381,7 @@ class SessionTable:
     def become(self, other: SessionTable) -> None:
         """Take over the sessions and users of `other`, which must not be used after this."""
         self.users.become(other.users)
+        self.comparisons.become(other.comparisons)
         self._sessions, self._images = other._sessions, other._images
         self._answers_bytes = other._answers_bytes
 

@@ -105,6 +105,7 @@ NO_LEADER = "Nothing was done. Ask another server, or try again soon. If no serv
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.
     errors.NotLeader: Kind("not_leader", 421, "NOT_LEADER", "Nothing was done. Ask the leader.", ("leader_id",)),
+    errors.CheckRefused: Kind("check_refused", 409, "ERROR", _NOTHING_DONE),
     errors.UserRefused: Kind("user_refused", 409, "ERROR", _NOTHING_DONE),
     errors.ChangeUnderWay: Kind("change_under_way", 409, "LIMIT", "Nothing was done. Try again soon."),
     errors.ChangeRefused: Kind("change_refused", 409, "INVALID_SERVER", _NOTHING_DONE),

@@ -42,6 +42,7 @@ import attrs
 from zope.interface import implementer
 
 from txraft.interfaces import (
+    IComparedMachine,
     IPreparedRestore,
     ISnapshotImage,
     IStateMachine,
@@ -53,6 +54,7 @@ from txraft.kv import expiry, hashes, objects, scripts, sets, sorted_sets, strin
 from txraft.kv.calls import Access, Call, CallRefused, Steps, begun, matching
 from txraft.kv.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
 from txraft.kv.deadlines import TELL_MS, Deadlines
+from txraft.kv.digest import METHOD, digest_of
 from txraft.kv.fields import CorruptCommand, pack_fields, unpack_fields
 from txraft.kv.glob import glob_matcher
 from txraft.kv.snapshots import Restoring, chunks_of, parts_of_limit, parts_of_scripts, parts_of_times
@@ -333,7 +335,7 @@ def _is_growing(command: bytes) -> bool:
     return _CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
 
 
-@implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore)
+@implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
 class KeyValueMachine(Keyspace):
     """
     All keys and values, and the commands and queries on them.
@@ -345,6 +347,7 @@ class KeyValueMachine(Keyspace):
     """
 
     snapshot_way = SnapshotWay.FORK
+    digest_method = METHOD
 
     def __init__(self) -> None:
         super().__init__()
@@ -742,6 +745,10 @@ class KeyValueMachine(Keyspace):
             next(steps)
         except StopIteration as end:
             self._order, self._sorting = (index, end.value), None
+
+    def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """See `IComparedMachine`."""
+        return digest_of(self._state, self._deadlines, self.scripts, progress)
 
     def snapshot(self) -> list[bytes]:
         """See `IStateMachine`. Servers with the same state return the same bytes."""

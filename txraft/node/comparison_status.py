@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import attrs
+
+from txraft.comparisons import Findings, Point, Report, Round
 
 EQUAL, DIFFERS, NOT_CHECKED = "equal", "differs", "not checked"
 
@@ -41,6 +45,54 @@ class ComparisonStatus:
     unchecked: tuple[str, ...] = ()
     parts: tuple[str, ...] = ()
     why_unchecked: str = ""
+
+
+def describe_findings(
+    findings: Findings, members: Mapping[str, int], time_ms: int, is_pending: bool, why_outdated: str
+) -> ComparisonStatus:
+    """
+    Return the status for these findings.
+
+    :param members: the data directory id of each present member.
+    :param time_ms: the time of day now.
+    :param is_pending: reports on the last check are still expected. Then the check before it is shown.
+    :param why_outdated: why no check follows although one is needed; empty if checks take place.
+    """
+    alarms = findings.alarms_of(members)
+    shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
+    reports = [report for report in shown.compared if members.get(report.server_id) in (0, report.directory)]
+    # The largest group of equal states, unless a majority of the voters has another state.
+    model = shown.majority() or max(reports, key=lambda report: len(shown.like(report)), default=None)
+    equal = [each.server_id for each in reports if model and each.says_same(model) and each.server_id not in alarms]
+    if len(equal) < min(2, len(members)):
+        equal = []
+    unchecked = [server_id for server_id in members if server_id not in equal and server_id not in alarms]
+    causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
+    agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
+    return ComparisonStatus(
+        result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_outdated else EQUAL,
+        index=shown.at.index,
+        age_s=max(0, time_ms - shown.at.time_ms) / 1000,
+        agreed_index=agreed.index,
+        agreed_time_ms=agreed.time_ms,
+        equal=tuple(equal),
+        differing=tuple(alarms),
+        quarantined=tuple(server_id for server_id, alarm in alarms.items() if alarm.is_quarantined),
+        rebuilding=tuple(server_id for server_id, alarm in alarms.items() if alarm.rebuild_index),
+        unchecked=tuple(unchecked),
+        parts=tuple(sorted({name for alarm in alarms.values() for name in alarm.parts})),
+        why_unchecked=why_outdated or "; ".join(causes) or ("no other server has reported" if unchecked else ""),
+    )
+
+
+def _cause(server_id: str, shown: Round, model: Report | None) -> str:
+    """Return why a member wasn't compared; empty if that is because of the others."""
+    report = shown.reports.get(server_id)
+    if report is None:
+        return "it hasn't reported"
+    if not report.problem and model is not None and report.method != model.method:
+        return f"it has another version of txraft or of the state machine than {model.server_id}"
+    return report.problem
 
 
 def alarm_of(status: ComparisonStatus) -> list[str]:

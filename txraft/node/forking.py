@@ -23,19 +23,20 @@ from zope.interface import Interface, implementer
 
 from txraft.errors import ChildFailed
 
-Job = Callable[[Callable[[], None]], None]
+Job = Callable[[Callable[[], None]], bytes | None]
 
 _REAP_S = 0.01
 _REPORT_FD = 3
+_LENGTH_BYTES = 4
 _ALIVE, _DONE, _FAILED = b".", b"!", b"?"
 
 
 class IForker(Interface):
     """Runs jobs in forked copies of this process."""
 
-    def run(job: Job) -> Deferred[None]:
+    def run(job: Job) -> Deferred[bytes | None]:
         """
-        Fork, and call `job(alive)` in the child. Fires with None when the job is done, and fails with `ChildFailed`.
+        Fork, and call `job(alive)` in the child. Fires with the job's bytes or None, and fails with `ChildFailed`.
 
         The job may use files and pure functions, but nothing that may wait for a lock. It must call `alive()` often: a
         child that reports nothing for too long is killed. Cancel the Deferred to kill the child.
@@ -50,7 +51,7 @@ class Forker:
         self._reactor = reactor
         self._silence_s = silence_s
 
-    def run(self, job: Job) -> Deferred[None]:
+    def run(self, job: Job) -> Deferred[bytes | None]:
         """See `IForker`."""
         reports, report_to = os.pipe()
         parent = os.getpid()
@@ -98,8 +99,11 @@ def _be_child(job: Job, parent: int, report_to: int) -> NoReturn:
             _report(_ALIVE)
 
         alive()
-        job(alive)
-        _report(_DONE)
+        result = job(alive) or b""
+        # Unlike a sign of life, this must arrive whole.
+        os.set_blocking(_REPORT_FD, True)
+        with open(_REPORT_FD, "wb", closefd=False) as pipe:
+            pipe.write(_DONE + len(result).to_bytes(_LENGTH_BYTES) + result)
     except BaseException as error:
         _report(_FAILED + f"{type(error).__name__}: {error}".encode()[:1000])
     finally:
@@ -143,7 +147,7 @@ class _Child:
     """The parent's side of a child: reads its reports until it exits."""
 
     def __init__(self, reactor: Any, pid: int, reports: int, silence_s: float) -> None:
-        self.done: Deferred[None] = Deferred(lambda _: self._kill("given up"))
+        self.done: Deferred[bytes | None] = Deferred(lambda _: self._kill("given up"))
         self._reactor = reactor
         self._pid = pid
         self._reports = reports
@@ -209,10 +213,11 @@ class _Child:
             return
         if self.done.called:
             return
-        if self._heard == _DONE and not self._problem:
-            self.done.callback(None)
+        result = self._heard[len(_DONE) + _LENGTH_BYTES :]
+        if self._heard == _DONE + len(result).to_bytes(_LENGTH_BYTES) + result and not self._problem:
+            self.done.callback(result or None)
             return
-        said = self._heard.removeprefix(_FAILED).decode(errors="replace")
+        said = self._heard[len(_FAILED) :].decode(errors="replace") if self._heard.startswith(_FAILED) else ""
         ending = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "it exited without a report"
         raised = said.partition(":")[0] if said and not self._problem else ""
         self.done.errback(ChildFailed(self._problem or said or ending, raised))

@@ -4,6 +4,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.snapshot              a complete snapshot; index and term have 20 digits
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
+    before-rebuild-<index>/              the snapshots of a state that `raftctl rebuild` has replaced; never deleted
 
 A file gets the ending `.snapshot` only after it was synced, read back and verified. Then the directory is synced. Older
 snapshots and the log are deleted after that. A crash can leave these states:
@@ -20,6 +21,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Any
@@ -30,7 +32,14 @@ from zope.interface import implementer
 
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
-from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.interfaces import (
+    IPartialSnapshot,
+    ISnapshotArchive,
+    ISnapshotReader,
+    ISnapshotStore,
+    ISnapshotWriter,
+    Snapshot,
+)
 from txraft.storage.files import IFileSystem, Syncs, make_directory, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, damaged, verify
 from txraft.storage.writer import IWriter
@@ -82,6 +91,8 @@ class SnapshotDirectory:
         self.skipped = ""
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
+        self._aside = "", 0
+        """A directory, and the index before which snapshots move there. See `ISnapshotArchive`."""
 
     def open(self) -> Snapshot | None:
         """
@@ -215,7 +226,29 @@ class SnapshotDirectory:
         newest_first = sorted([snapshot, *others], key=lambda each: each.meta.last_index, reverse=True)
         self.kept = tuple(newest_first[: self._keep])
         self.problem = ""
+        self._move_aside()
         self._remove_others()
+
+    def set_aside(self, name: str, index: int) -> str:
+        """Make a directory for the snapshots before `index`, and return its path. See `ISnapshotArchive`."""
+        path = self._join(name)
+        make_directory(self._files, self._syncs, path)
+        self._aside = path, index
+        return path
+
+    def _move_aside(self) -> None:
+        """Move the snapshots of a state that was given up. No start must fall back on one of them."""
+        directory, index = self._aside
+        if not directory or self.kept[0].meta.last_index < index:
+            return
+        self.kept = tuple(each for each in self.kept if each.meta.last_index >= index)
+        for path in snapshot_paths(self._files, self.path):
+            if last_entry_of(path)[0] < index:
+                moved = os.path.join(directory, os.path.basename(path))
+                self._files.rename(path, moved)
+                self._syncs.directory_of(moved)
+                self._syncs.directory_of(path)
+        self._aside = "", 0
 
     def _remove_others(self) -> None:
         """Delete old and damaged snapshots. A failure only costs disk space."""
@@ -345,7 +378,7 @@ class PartialFile:
             self._files.close(handle)
 
 
-@implementer(ISnapshotStore)
+@implementer(ISnapshotStore, ISnapshotArchive)
 class SnapshotStore:
     """
     The snapshots on disk, see `ISnapshotStore`. `recover` blocks. All later disk access is on the writer's thread.
@@ -359,6 +392,7 @@ class SnapshotStore:
     def __init__(self, files: IFileSystem, path: str, keep: int, fsync: bool, writer: IWriter) -> None:
         self.path = path
         self._files = files
+        self._fsync = fsync
         self._directory = SnapshotDirectory(files, Syncs(files, fsync), path, keep)
         self._writer = writer
 
@@ -398,6 +432,17 @@ class SnapshotStore:
     def check(self, snapshot: Snapshot) -> Deferred[bool]:
         """See `ISnapshotStore`."""
         return self._writer.run(self._directory.check, snapshot)
+
+    def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
+        """See `ISnapshotArchive`."""
+        return self._writer.run(self._set_aside, name, index)
+
+    def _set_aside(self, name: str, index: int) -> SnapshotStore:
+        store = SnapshotStore(
+            self._files, self._directory.set_aside(name, index), sys.maxsize, self._fsync, self._writer
+        )
+        store.recover()
+        return store
 
     def restore_directory(self) -> Deferred[None]:
         """Notice snapshots that somebody has deleted. See `SnapshotDirectory.restore`."""

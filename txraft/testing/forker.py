@@ -26,31 +26,31 @@ class FakeForker:
         self._server = server
         self._rng = rng
 
-    def run(self, job: Job) -> Deferred[None]:
+    def run(self, job: Job) -> Deferred[bytes | None]:
         """See `IForker`."""
         server = self._server
         assert server.clock is not None, server.server_id
-        done: Deferred[None] = Deferred(lambda _: told.cancel())
-        failure = self._failure_of(job)
+        done: Deferred[bytes | None] = Deferred(lambda _: told.cancel())
+        outcome = self._outcome_of(job)
+        failure = outcome if isinstance(outcome, ChildFailed) else None
         seconds = server.seconds_for_snapshot()
         if seconds > HANG_S:
             failure, seconds = failure or ChildFailed("it was silent and was killed"), 0.0
         if failure is None:
-            told = server.clock.callLater(seconds, done.callback, None)
+            told = server.clock.callLater(seconds, done.callback, outcome)
         else:
             told = server.clock.callLater(seconds + self._rng.uniform(0, HANG_S), done.errback, failure)
         return done
 
-    def _failure_of(self, job: Job) -> ChildFailed | None:
+    def _outcome_of(self, job: Job) -> ChildFailed | bytes | None:
         if self._rng.random() < DEATHS:
             return ChildFailed("it was silent and was killed")
         server = self._server
         # The job's time doesn't block the parent.
         seconds, server.chunk_seconds = server.chunk_seconds, 0.0
         try:
-            job(lambda: None)
+            return job(lambda: None)
         except Exception as error:
             return ChildFailed(f"{type(error).__name__}: {error}", raised=type(error).__name__)
         finally:
             server.chunk_seconds = seconds
-        return None

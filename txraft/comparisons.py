@@ -1,0 +1,296 @@
+"""
+The comparison of replicas, as the log records it.
+
+1. The leader appends a `Check`. At that entry, each member computes a digest of its state.
+2. Each member proposes its `Report`, as it proposes a client's command.
+3. Each server applies the reports to its `ComparisonTable`, and so reaches the same verdict at the same entry.
+
+The table is part of the replicated state. So an alarm survives restarts, snapshots and changes of the leader.
+
+**Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
+session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. It is there from the first check on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+from msgspec import Struct
+
+LETTER = b"k"
+_LENGTH_BYTES = 4
+
+
+class Point(Struct, frozen=True, order=True):
+    """An entry of the log, and its time in ms since 1970. Index 0: never."""
+
+    index: int = 0
+    time_ms: int = 0
+
+
+class Check(Struct, frozen=True, tag="check"):
+    """
+    An entry at which the states are compared.
+
+    :ivar halves: the voters. While they change, both the old and the new ones need a majority.
+    :ivar members: the data directory id of each member; 0 if it isn't known.
+    """
+
+    cluster_id: str
+    halves: tuple[tuple[str, ...], ...]
+    members: dict[str, int]
+
+
+class Report(Struct, frozen=True, tag="report"):
+    """
+    An entry with one server's digest of its state at the check `index`.
+
+    :ivar directory: the id of the server's data directory.
+    :ivar origin: the last entry of the snapshot that the server's state was restored from; 0 if there was none.
+    :ivar method: only digests with the same method are compared. See `IComparedMachine.digest_method`.
+    :ivar digests: a hash of each part of the state, by name.
+    :ivar cost_ms: the processor time that the digest took.
+    :ivar problem: why there is no digest; empty if there is one.
+    :ivar asks_again: the server has missed this check, and asks for another one.
+    """
+
+    index: int
+    server_id: str
+    directory: int
+    origin: int = 0
+    method: str = ""
+    digests: dict[str, bytes] = {}
+    cost_ms: int = 0
+    problem: str = ""
+    asks_again: bool = False
+
+    def says_same(self, other: Report) -> bool:
+        """Return whether both describe the same state, or have the same problem."""
+        return (self.method, self.digests, self.problem) == (other.method, other.digests, other.problem)
+
+
+class Rebuild(Struct, frozen=True, tag="rebuild"):
+    """
+    An entry after which servers give up their state for a snapshot that includes this entry.
+
+    :ivar servers: the data directory id of each of them; 0 if it isn't known.
+    :ivar kept: the server whose state the operator has chosen. Empty: the majority's state is kept.
+    """
+
+    servers: dict[str, int]
+    kept: str = ""
+
+
+class Alarm(Struct, frozen=True):
+    """
+    The state of one server differs. This lasts until it agrees with a majority, is rebuilt, or leaves the cluster.
+
+    :ivar parts: the names of the parts that differ.
+    :ivar is_quarantined: a majority, or the operator, has chosen another state.
+    :ivar rebuild_index: the `Rebuild` that names this server; 0 if there is none.
+    """
+
+    directory: int
+    parts: tuple[str, ...]
+    is_quarantined: bool
+    rebuild_index: int = 0
+
+    def is_about(self, directory: int) -> bool:
+        """Return whether the server still has that data directory. One with a new directory has a new state."""
+        return not directory or self.directory in (0, directory)
+
+
+class Round(Struct):
+    """A check, and the reports on it so far, by server id."""
+
+    check: Check
+    at: Point
+    reports: dict[str, Report] = {}
+
+    @property
+    def missing(self) -> list[str]:
+        """The members that haven't reported."""
+        return [server_id for server_id in self.check.members if server_id not in self.reports]
+
+    @property
+    def compared(self) -> list[Report]:
+        """The reports that have a digest, sorted by server id."""
+        return [report for _, report in sorted(self.reports.items()) if not report.problem]
+
+    def like(self, report: Report) -> list[str]:
+        """Return the servers that have reported this state."""
+        return [other.server_id for other in self.compared if other.says_same(report)]
+
+    def majority(self) -> Report | None:
+        """Return a report of the state that a majority of the voters has, or None."""
+        for report in self.compared:
+            group = {*self.like(report)}
+            if all(2 * len(group.intersection(half)) > len(half) for half in self.check.halves):
+                return report
+        return None
+
+
+class Findings(Struct):
+    """
+    What the checks of one cluster have found.
+
+    :ivar previous: the round before `current`. It is the last result while reports are on their way.
+    :ivar all_agreed: the last check at which all members had the same state.
+    :ivar agreed: by server id, the last check at which that server had the majority's state.
+    :ivar sources: the servers from which others may be rebuilt: the last majority, or the operator's choice.
+    """
+
+    current: Round
+    previous: Round | None = None
+    all_agreed: Point = Point()
+    agreed: dict[str, Point] = {}
+    alarms: dict[str, Alarm] = {}
+    sources: list[str] = []
+
+    def begin(self, round_: Round) -> None:
+        """Begin the next round, and forget servers that have left."""
+        members = round_.check.members
+        self.previous, self.current = self.current, round_
+        self.agreed = {server_id: at for server_id, at in self.agreed.items() if server_id in members}
+        self.alarms = self.alarms_of(members)
+
+    def alarms_of(self, members: Mapping[str, int]) -> dict[str, Alarm]:
+        """Return the alarms about these servers with these data directories, sorted by server id."""
+        return {
+            server_id: alarm
+            for server_id, alarm in sorted(self.alarms.items())
+            if server_id in members and alarm.is_about(members[server_id])
+        }
+
+    def add(self, report: Report) -> None:
+        """Take a report. A server that has replayed its log may correct its earlier one."""
+        current, alarm = self.current, self.alarms.get(report.server_id)
+        if report.index != current.at.index or report.server_id not in current.check.members:
+            return
+        if alarm is not None and alarm.rebuild_index:
+            if report.origin < alarm.rebuild_index and alarm.is_about(report.directory):
+                # This is about the state that the server has to give up.
+                return
+            del self.alarms[report.server_id]
+        current.reports[report.server_id] = report
+        self._judge()
+
+    def _judge(self) -> None:
+        current = self.current
+        majority = current.majority()
+        if majority is not None:
+            self.sources = current.like(majority)
+            if len(self.sources) == len(current.check.members):
+                self.all_agreed = current.at
+        for report in current.compared:
+            if majority is None or report.method != majority.method:
+                self._compare(report, current.compared, is_outvoted=False)
+            elif report.says_same(majority):
+                self.alarms.pop(report.server_id, None)
+                self.agreed[report.server_id] = current.at
+            else:
+                self._compare(report, [majority], is_outvoted=True)
+
+    def _compare(self, report: Report, others: Iterable[Report], is_outvoted: bool) -> None:
+        """Raise an alarm if one of the others has another state."""
+        parts = {
+            name
+            for other in others
+            if other.method == report.method
+            for name in other.digests.keys() | report.digests.keys()
+            if other.digests.get(name) != report.digests.get(name)
+        }
+        before = self.alarms.get(report.server_id)
+        # The loss of a good server must not bring a bad one back into service.
+        is_kept_out = before is not None and before.is_quarantined and not is_outvoted
+        if parts and not is_kept_out:
+            self.alarms[report.server_id] = Alarm(report.directory, tuple(sorted(parts)), is_outvoted)
+
+    def rebuild(self, index: int, entry: Rebuild) -> None:
+        """Quarantine the servers until they report a state that comes from a newer snapshot."""
+        if entry.kept:
+            self.alarms.pop(entry.kept, None)
+            self.sources = [entry.kept]
+        for server_id, directory in entry.servers.items():
+            before = self.alarms.get(server_id)
+            self.alarms[server_id] = Alarm(directory, before.parts if before else (), True, index)
+            self.current.reports.pop(server_id, None)
+        self.sources = [server_id for server_id in self.sources if server_id not in entry.servers]
+
+
+Entry = Check | Report | Rebuild
+
+encode = msgspec.msgpack.encode
+_entries = msgspec.msgpack.Decoder(Entry)
+_records = msgspec.msgpack.Decoder(tuple[bool, Findings])
+
+
+def decode(data: bytes) -> Entry | None:
+    """Return an entry of the kind CHECK, or None if it is damaged. All servers ignore such an entry alike."""
+    try:
+        entry: Entry = _entries.decode(data)
+    except (ValueError, RecursionError):
+        return None
+    return entry
+
+
+class ComparisonTable:
+    """
+    The comparisons up to one index of the log.
+
+    :ivar is_stale: whether a check could find something new, since the state may have changed after the last one.
+    """
+
+    def __init__(self) -> None:
+        self.is_stale = False
+        self._findings: Findings | None = None
+
+    def of(self, cluster_id: str) -> Findings | None:
+        """
+        Return the findings of this cluster, or None before its first check.
+
+        A restored or recovered cluster has a new id, and all its states come from one. Earlier findings don't count.
+        """
+        findings = self._findings
+        return findings if findings is not None and findings.current.check.cluster_id == cluster_id else None
+
+    def apply(self, at: Point, data: bytes) -> None:
+        """Apply an entry of the kind CHECK."""
+        entry, findings = decode(data), self._findings
+        if isinstance(entry, Check):
+            self.is_stale = False
+            if (findings := self.of(entry.cluster_id)) is None:
+                self._findings = Findings(Round(entry, at))
+            else:
+                findings.begin(Round(entry, at))
+        elif isinstance(entry, Report) and findings is not None:
+            self.is_stale |= entry.asks_again and entry.index == findings.current.at.index
+            findings.add(entry)
+        elif isinstance(entry, Rebuild) and findings is not None:
+            findings.rebuild(at.index, entry)
+
+    # -- snapshots
+
+    def records(self) -> list[bytes]:
+        """Return the table as it is now. Before the first check there is no record, which release 0.2 would refuse."""
+        if self._findings is None:
+            return []
+        data = encode((self.is_stale, self._findings))
+        return [LETTER + len(data).to_bytes(_LENGTH_BYTES) + data]
+
+    def read(self, chunk: bytes, at: int) -> int:
+        """
+        Become the record that begins at `at`, and return where it ends.
+
+        :raises ValueError: the record is damaged.
+        """
+        start = at + len(LETTER) + _LENGTH_BYTES
+        stop = start + int.from_bytes(chunk[at + len(LETTER) : start])
+        self.is_stale, self._findings = _records.decode(chunk[start:stop])
+        return stop
+
+    def become(self, other: ComparisonTable) -> None:
+        """Take over a table that was read from a snapshot."""
+        self._findings = other._findings
+        self.is_stale = other.is_stale or other._findings is None
