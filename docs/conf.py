@@ -17,7 +17,7 @@ project = "txraft"
 author = "the txraft authors"
 extensions = ["myst_parser", "api_reference"]
 include_patterns = ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs/**"]
-exclude_patterns = ["docs/*.py", "docs/*.jsonl"]
+exclude_patterns = ["docs/*.py"]
 root_doc = "README"
 
 myst_heading_anchors = 3
@@ -55,7 +55,7 @@ NAVIGATION = {
         "admin",
         "manhole",
     ],
-    "Look up": ["promises", "snapshots", "speed", "api", "raftcore"],
+    "Look up": ["promises", "formats", "snapshots", "speed", "api", "raftcore"],
 }
 """The sidebar: pages of docs/ by heading."""
 

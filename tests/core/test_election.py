@@ -133,7 +133,7 @@ class TestTheNextCampaign:
         assert server.role.name == "pre-candidate"
 
     def test_it_waits_for_a_new_timeout_if_a_promised_vote_is_refused_late(self):
-        """E10, seed 27000523 of `partitions`. A slow voter answers all candidates at once, and they would tie again."""
+        """E10: a slow voter answers all candidates at once, and they would tie again."""
         server = make_candidate(term=1)
         flush(server)
         tick(server, SETTINGS.max_election_ticks + 1)

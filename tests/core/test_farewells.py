@@ -79,7 +79,7 @@ def test_a_learner_asks_the_leader_that_others_have_named():
 
 
 def test_a_server_need_not_ask_a_named_one_again_that_nobody_names_any_more():
-    """The simulation's check of repeated requests expected that. `handovers` 700250 found it."""
+    """The simulation's check of repeated requests relies on this."""
     server = make_server("1", voters="1,2,3")
     messages, asked = SentMessages(server), []
 
@@ -304,7 +304,7 @@ def role(cluster: Cluster, server_id: str) -> str:
 
 
 def test_an_answer_from_before_a_server_was_removed_does_not_count_after_it_was_added_again():
-    """M10: the answer was still on its way, and the disk was empty by then. `removals` 703572 found it."""
+    """M10: the answer was still on its way, and the disk was empty by then."""
     leader = make_leader(voters="1,2")
     answer(leader, "2", 2)
     leader.step("3", PreVote(leader.term, 1, 1, 1))
@@ -323,7 +323,7 @@ def test_an_answer_from_before_a_server_was_removed_does_not_count_after_it_was_
 def test_a_leader_forgets_a_removed_server_that_has_got_an_empty_disk():
     """
     M10: what the old disk had was taken to be on the new one. So the leader refused the server after its next restart,
-    and said that it had lost acknowledged data. `removals` 707363 found it.
+    and said that it had lost acknowledged data.
     """
     leader = make_leader(voters="1,2")
     leader.incarnation = 11
@@ -345,7 +345,7 @@ def test_a_leader_forgets_a_removed_server_that_has_got_an_empty_disk():
 def test_a_removed_server_with_a_new_disk_is_told_that_it_was_not_added_again():
     """
     M09, M10: it had received entries that were lost with the leader. The next one still took only answers from the old
-    disk for this server's. `removals` 710435 found it.
+    disk for this server's.
     """
     leader = make_leader(voters="1")
     leader.leader().append_configuration(Membership("c", voters=("1", "2"), incarnations=(("1", 11), ("2", 22))))
@@ -398,7 +398,7 @@ def test_a_server_learns_of_its_removal_although_all_that_it_knows_were_removed(
 
 
 def test_a_server_that_died_while_it_was_added_learns_that_the_others_have_given_up():
-    """M09: it had the cluster's snapshot on disk, but not the cluster's id. `removals` 703313 found it."""
+    """M09: it had the cluster's snapshot on disk, but not the cluster's id."""
     cluster = Cluster(seed=1, passive=1)
     cluster.start("s1", "s2", "s3")
     leader = cluster.elect()

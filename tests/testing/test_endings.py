@@ -36,7 +36,7 @@ FULL_LEADER = [
     "1800 heal",
 ]
 """
-Seed 28000419 of `full-logs`, in short.
+A leader transfers its leadership after the faults have ended.
 
 At 0.7 s, s1 notices that its disk is full. It becomes the leader at 1.1 s, and checks for room at 1.7 s.
 
@@ -70,7 +70,7 @@ def test_a_server_at_its_log_limit_may_wait_as_long_as_its_failed_snapshot_took(
 
 
 def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room() -> None:
-    """Seed 30000494 of `full-logs`, in short. The log reached its limit later, while the server still paused."""
+    """The log reaches its limit later, while the server still pauses."""
     simulation = Simulation(Options(0, "standard", size=1, ending="agreement", timing=1, limits=0), [])
     cluster = simulation.cluster
     cluster.start()
@@ -84,7 +84,7 @@ def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room(
 
 def wait_for_a_slow_leader(deadlines: float, majority: tuple[str, ...] = ("s2", "s3")) -> None:
     """
-    Seed 30000352 of `calm`, in short. s2 and s3 are healthy, but s2 follows s1, which has a slow disk.
+    s2 and s3 are healthy, but s2 follows s1, which has a slow disk.
 
     s1 has no link to s3. So it can commit only after s2 has received its snapshot.
 

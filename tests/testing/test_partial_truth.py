@@ -72,7 +72,6 @@ def test_a_needless_restart_of_a_transfer_is_found(monkeypatch):
 
 
 def test_a_transfer_may_restart_after_a_failed_sync_although_its_file_is_still_there():
-    """Found by seed 30000474 of `full-logs`."""
     cluster, offer, store = offered()
     first = receive(cluster, store, offer)
     first.append(0, bytes(offer.size))

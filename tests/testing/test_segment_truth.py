@@ -77,7 +77,7 @@ def test_one_useless_segment_is_found_among_needed_ones(monkeypatch):
 
 
 def test_segments_wait_for_an_older_one_with_replaced_entries():
-    """The seed 27000111 of `calm`. The log must have no gap, so only its oldest segment can be deleted."""
+    """The log must have no gap, so only its oldest segment can be deleted."""
     cluster = Cluster()
     cluster.segment_bytes = 1024
     cluster.start()

@@ -137,10 +137,11 @@ OUTSIDE = {
     "M17": "servers are recovered and restored while they are stopped; unit tests do both, also with removed servers",
     "M21": "needs a founder that never ran, its removal, and another founder with an empty disk, all at once; "
     "few seeds reach this case, see tests/node/test_removals.py",
-    "C05": "txraft has no leases",
-    "C06": "txraft has no leases",
-    "C11": "txraft servers don't forward requests, and simulated clients know the leader",
-    "C13": "txraft has no watches",
+    "C05": "a leader has no lease; it confirms each read with a quorum",
+    "C06": "a leader has no lease; it confirms each read with a quorum",
+    "C11": "a forwarded request makes one hop, so no loop can be reached; tests/node/test_forwarding.py tests "
+    "late and repeated replies",
+    "C13": "simulated clients don't watch; tests/node/test_watches.py and tests/client test watches",
     "D05": "unit tests flip a bit in each field of a record; the simulation can't choose the field",
     "D07": _FILES,
     "D12": _PROCESS,
