@@ -1,0 +1,70 @@
+"""Messages of the peer and the client protocol. data/0.2/frames.json has them as release 0.2 encoded them."""
+
+from __future__ import annotations
+
+from txraft import codec
+from txraft.client import wire
+from txraft.core import messages as m
+from txraft.core.log import EntryKind, EntryRun, LogSlice
+from txraft.core.membership import Membership
+from txraft.core.snapshot import SnapshotMeta
+from txraft.interfaces import Snapshot
+
+_RUNS = [
+    EntryRun(8, 3, EntryKind.COMMAND, 1_700_000_000_000, [b"one", b"\x00\xff"], elapsed_ms=500),
+    EntryRun(10, 4, EntryKind.SESSION, 1_700_000_000_001, [b"three"], elapsed_ms=501),
+]
+MESSAGES = {
+    "PreVote": m.PreVote(5, 2, 10, 4),
+    "PreVoteResponse": m.PreVoteResponse(5, 2, False, m.Refusal(m.RefusalReason.LOG, "s2", 11, 4)),
+    "RequestVote": m.RequestVote(5, 10, 4, told_by_leader=True),
+    "RequestVoteResponse": m.RequestVoteResponse(5, False, m.Refusal(m.RefusalReason.VOTED, "s3")),
+    "AppendEntries": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), ("s3",), prev_log_digest=77, elapsed_ms=502),
+    "AppendEntriesResponse": m.AppendEntriesResponse(5, 9, 4, True, 7, 6, 2, lacks_room=True),
+    "TimeoutNow": m.TimeoutNow(5),
+    "Propose": m.Propose(5, 2**63 + 1, 12, [(EntryKind.COMMAND, [b"a", b"b"]), (EntryKind.SESSION, [b"c"])]),
+    "Proposed": m.Proposed(5, 2**63 + 1, 12, m.ProposeOutcome.OVERLOADED, 13, "max_uncommitted_bytes", 1024),
+    "ReadIndex": m.ReadIndex(5, 21, 22),
+    "ReadIndexResponse": m.ReadIndexResponse(5, 21, 22, 23),
+}
+HELLOS = {
+    "Hello": codec.Hello(
+        *(1, "name.0.0a1b2c3d", "s1", "s2", 2**64 - 1, "h:8877", "h:29998"),
+        machine="kv/2",
+        confirms=True,
+        takes_requests=True,
+        knows_users=True,
+        start=31,
+        start_term=32,
+        start_index=33,
+        heartbeat_ms=80,
+        election_ms=150,
+    ),
+    "refusing Hello": codec.Hello(1, "", "s1", "s2", 0, refusal="no", lost_data=True, role=1, is_outdated=True),
+}
+_MEMBERS = (
+    b'{"addresses":{},"cluster_id":"name.0.0a1b2c3d","incarnations":{"s1":1,"s2":2},"learners":["s2"],'
+    b'"next_learners":[],"next_voters":[],"outgoing":[],"voters":["s1"]}'
+)
+assert Membership.decode(_MEMBERS).learners == ("s2",)
+SNAPSHOT_FRAMES = {
+    "offer": Snapshot(SnapshotMeta("name.0.0a1b2c3d", 40, 4, 41, _MEMBERS, 3, "kv/2", 42), 4096, bytes(range(32))),
+    "position": codec.SnapshotPosition(1024),
+    "data": codec.SnapshotData(1024, b"bytes"),
+    "end": codec.SnapshotEnd("the disk is full"),
+}
+REQUESTS = {
+    "client Hello": wire.Hello(1, True, "ann", "a password"),
+    "Open": wire.Open(1),
+    "Command": wire.Command(2, "4-26de5b64", 7, 5, b"call"),
+    "Query": wire.Query(3, b"query"),
+    "Watch": wire.Watch(4, b"query", b"seen"),
+    "Forget": wire.Forget(4),
+}
+REPLIES = {
+    "Welcome": wire.Welcome(1, ("a:1", "b:2"), "b:2", 4096, True, "read-only", ""),
+    "Opened": wire.Opened(1, "4-26de5b64", 1000),
+    "Result": wire.Result(2, b"=\x01"),
+    "Refused": wire.Refused(3, wire.Reason.OUTCOME_UNKNOWN, "why", "b:2"),
+    "Unchanged": wire.Unchanged(4),
+}
