@@ -1,17 +1,24 @@
 PYTHON ?= python
+MINUTES ?= 20
+SLOWER = tests/admin tests/client tests/rig tests/storage tests/testing
 
-.PHONY: check all docs
+.PHONY: check all soak docs
 
 # Style, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
 check:
 	$(PYTHON) -m ruff check
 	$(PYTHON) -m ruff format --check
 	$(PYTHON) -m mypy
-	$(PYTHON) -m pytest -q -m "not process" tests/test_*.py tests/core tests/kv tests/net tests/node
+	$(PYTHON) -m pytest -q -m "not process" $(SLOWER:%=--ignore=%)
+	@echo 'Also left out: the tests that start real servers, and $(SLOWER). `pytest` runs them.'
 
 # Everything that a commit must pass, in a new environment.
 all:
 	bash .ci/run
+
+# Fresh seeds, long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,soak]'
+soak:
+	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 
 # Builds the website in build/docs. Needs: pip install '.[docs]'
 # -E reads every page again: Sphinx forgets the warnings of a page that it read before.

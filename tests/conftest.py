@@ -20,7 +20,7 @@ LEFT_OUT = pytest.StashKey[int]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="also run the tests that are marked `long`, for an hour")
+    parser.addoption("--long", action="store_true", help="also run the tests that are marked `long`")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -58,7 +58,7 @@ def pytest_testnodedown(node: Any) -> None:
 def pytest_unconfigure(config: pytest.Config) -> None:
     count = config.stash.get(LEFT_OUT, 0)
     if count and not hasattr(config, "workerinput"):
-        print(f"{count} long tests were left out. `pytest --long` runs them too, and `make all` runs everything.")
+        print(f"{count} long tests were left out. `make soak` runs them, and so does `pytest --long`.")
 
 
 @pytest.fixture(autouse=True)

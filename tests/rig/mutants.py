@@ -5,7 +5,7 @@ A mutant is data: the row of docs/pitfalls.md that it stands for, the function t
 function's text, and what replaces it. Each mutant runs in a process of its own. An import hook changes the text while
 the module is loaded, so the files stay as they are.
 
-    python -m tests.rig.mutants tests/mutants.toml [--only NAME ...] [--seeds N] [--jobs N] [--quick]
+    python -m tests.rig.mutants tests/mutants.toml [--only NAME ...] [--seeds N] [--jobs N] [--quick] [--minutes M]
 
 The seeds are 0, 1, 2, ..., and each takes the next profile by name. With `--quick` all seeds run under the profile that
 the mutant's entry names, which finds it within few seeds.
@@ -16,13 +16,14 @@ from __future__ import annotations
 import argparse
 import ast
 import functools
-import hashlib
 import importlib.machinery
 import importlib.util
 import json
 import pathlib
+import random
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -166,12 +167,6 @@ class _Finder:
         return importlib.util.spec_from_file_location(name, file, loader=_MutatedLoader(name, file, self._mutant))
 
 
-def rotation(mutants: Sequence[Mutant], commit: str, count: int) -> list[Mutant]:
-    """Return `count` mutants, starting at a place that depends on the commit."""
-    start = int(hashlib.blake2b(commit.encode(), digest_size=8).hexdigest(), 16) % len(mutants)
-    return [mutants[(start + at) % len(mutants)] for at in range(min(count, len(mutants)))]
-
-
 def kill(mutant: Mutant, seeds: int, quick: bool = False) -> Death | None:
     """Run a mutant in its own process. Return how it was found, or None. `quick`: only use the mutant's profile."""
     child = json.dumps(attrs.asdict(mutant))
@@ -247,16 +242,23 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--quick", action="store_true", help="only the profile that a mutant's entry names")
+    parser.add_argument("--minutes", type=float, help="take them in a random order, and stop after this time")
     parser.add_argument("--child", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.child:
         return _child(Mutant(**json.loads(options.child)), options.seeds, options.quick)
     mutants = [mutant for mutant in read_mutants(options.file) if not options.only or mutant.name in options.only]
-    survivors = 0
+    deadline = time.monotonic() + 60 * options.minutes if options.minutes else None
+    if deadline:
+        random.shuffle(mutants)
+    count = survivors = 0
     for mutant, death in kill_all(mutants, options.seeds, options.jobs, options.quick):
+        count += 1
         survivors += death is None
         print(line(mutant, death), flush=True)
-    print(f"{len(mutants)} mutants, {survivors} survived {options.seeds} seeds")
+        if deadline and time.monotonic() > deadline:
+            break
+    print(f"{count} mutants, {survivors} survived {options.seeds} seeds")
     return 1 if survivors else 0
 
 

@@ -1,20 +1,18 @@
-"""The simulation must find known bugs. Each commit plants some of them, and all get their turn."""
+"""The simulation must find known bugs. The gate plants a few of them, and `make soak` the others."""
 
 from __future__ import annotations
 
 import json
 import pathlib
-import subprocess
 
 import attrs
 import pytest
 
 from tests.rig import mutants
-from tests.rig.mutants import Mutant, kill, kill_all, line, main, read_mutants, rotation
+from tests.rig.mutants import Mutant, kill, kill_all, line, main, read_mutants
 
 TESTS = pathlib.Path(__file__).parents[1]
 CATALOGUE = TESTS.parent / "docs" / "pitfalls.md"
-AT_A_TIME = 30
 SEEDS = 60
 """Number of seeds within which each mutant must be found. See `profile` in mutants.toml."""
 
@@ -25,13 +23,6 @@ def planted() -> list[Mutant]:
     return read_mutants(TESTS / "mutants.toml")
 
 
-def head() -> str:
-    """Return the current commit, ignoring local changes."""
-    command = ["git", "-C", str(TESTS), "rev-parse", "HEAD"]
-    run = subprocess.run(command, capture_output=True, text=True, check=False)
-    return run.stdout.strip() or "outside a repository"
-
-
 def test_there_are_eighty_and_each_names_a_row_of_the_catalogue(planted):
     rows = {text.split("|")[1].strip() for text in CATALOGUE.read_text().splitlines() if text.startswith("| ")}
     assert len(planted) >= 80
@@ -39,22 +30,10 @@ def test_there_are_eighty_and_each_names_a_row_of_the_catalogue(planted):
 
 
 @pytest.mark.long
-def test_thirty_mutants_are_killed(planted):
-    """The commit decides which ones."""
-    survivors = []
-    for mutant, death in kill_all(rotation(planted, head(), AT_A_TIME), SEEDS, jobs=2, quick=True):
-        print(line(mutant, death))
-        if death is None:
-            survivors.append(mutant.name)
-    assert survivors == []
-
-
-def test_the_commit_selects_the_mutants_and_all_get_their_turn(planted):
-    assert rotation(planted, "a", 30) == rotation(planted, "a", 30)
-    assert len({mutant.name for mutant in rotation(planted, "a", 30)}) == 30
-    reached = {mutant.name for number in range(200) for mutant in rotation(planted, str(number), 30)}
-    assert reached == {mutant.name for mutant in planted}
-    assert {m.name for m in rotation(planted, "a", 1000)} == {m.name for m in planted}
+def test_a_bug_of_each_chapter_of_the_catalogue_is_found(planted):
+    firsts = {mutant.row[0]: mutant for mutant in reversed(planted)}
+    deaths = kill_all([*firsts.values()], SEEDS, jobs=2, quick=True)
+    assert [mutant.name for mutant, death in deaths if death is None] == []
 
 
 def test_a_harmless_mutant_survives_and_sets_the_exit_status(capsys, tmp_path):

@@ -1,9 +1,4 @@
-"""
-Run many seeds of every profile. No invariant may be broken, and all situations must be reached.
-
-If one of 200 seeds shows a bug, then 600 seeds miss it with a probability of 5 %. If two profiles each show the bug
-at that rate, they miss it with 0.25 %. More seeds don't fit into the 90 minutes that `.ci/run` may take on 2 cores.
-"""
+"""The fixed seeds of the gate. No invariant may be broken. `make soak` runs fresh seeds."""
 
 from __future__ import annotations
 
@@ -16,11 +11,8 @@ from txraft.testing.coverage import missing
 from txraft.testing.profiles import PROFILES
 from txraft.testing.simulation import Options
 
-SEEDS = 600
-"""Of each profile."""
-
-EVENTS = 18_000_000
-FAULTS = 250_000
+SEEDS = dict.fromkeys(PROFILES, 60) | {"calm": 15, "laggards": 30}
+"""By profile. A seed of the slow ones takes two to four times as long."""
 
 pytestmark = pytest.mark.long
 
@@ -29,7 +21,7 @@ Campaign = tuple[Totals, list[Failure]]
 
 @pytest.fixture(scope="module")
 def campaign() -> Campaign:
-    runs = [Options.expand(seed, profile) for profile in sorted(PROFILES) for seed in range(SEEDS)]
+    runs = [Options.expand(seed, profile) for profile in sorted(PROFILES) for seed in range(SEEDS[profile])]
     return run_seeds(runs, os.cpu_count() or 1)
 
 
@@ -47,9 +39,9 @@ def test_runs_have_many_faults_and_requests(campaign: Campaign) -> None:
     """Lost, late and duplicated frames are faults, too, but they aren't counted here."""
     totals, _ = campaign
     faults = sum(count for kind, count in totals.faults.items() if not kind.startswith("frame "))
-    assert totals.seeds == SEEDS * len(PROFILES)
-    assert totals.events >= EVENTS
-    assert faults >= FAULTS
+    assert totals.seeds == sum(SEEDS.values())
+    assert totals.events >= 1500 * totals.seeds
+    assert faults >= 20 * totals.seeds
     assert totals.liveness_endings >= totals.seeds / 2
 
 
