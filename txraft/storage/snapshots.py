@@ -225,8 +225,8 @@ class SnapshotDirectory:
         others = (each for each in self.kept if self.path_of(each.meta) != self.path_of(snapshot.meta))
         newest_first = sorted([snapshot, *others], key=lambda each: each.meta.last_index, reverse=True)
         self.kept = tuple(newest_first[: self._keep])
-        self.problem = ""
         self._move_aside()
+        self.problem = ""
         self._remove_others()
 
     def set_aside(self, name: str, index: int) -> str:
