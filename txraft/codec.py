@@ -186,7 +186,8 @@ def _encode_append_entries(message: AppendEntries) -> raft_pb2.AppendEntries:
         round=message.round,
         runs=[encode_run(run) for run in message.entries.runs],
         silent_voters=message.silent_voters,
-        prev_log_digest=message.prev_log_digest,
+        checksum=message.checksum,
+        term_checksum=message.term_checksum,
         elapsed_ms=message.elapsed_ms,
     )
 
@@ -225,8 +226,9 @@ def _decode_append_entries(parsed: raft_pb2.AppendEntries, max_bytes: int) -> Ap
         parsed.round,
         entries,
         tuple(parsed.silent_voters),
-        parsed.prev_log_digest,
+        parsed.checksum,
         parsed.elapsed_ms,
+        parsed.term_checksum,
     )
 
 
@@ -294,6 +296,7 @@ _FIELDS: dict[type, tuple[str, _Encoder]] = {
             hint_index=message.hint_index,
             hint_term=message.hint_term,
             lacks_room=message.lacks_room,
+            apply_ns=message.apply_ns,
         ),
     ),
     PreVote: (
@@ -368,6 +371,7 @@ _DECODERS: dict[str, _Decoder] = {
         parsed.hint_index,
         parsed.hint_term,
         parsed.lacks_room,
+        parsed.apply_ns,
     ),
     "pre_vote": lambda parsed: PreVote(
         parsed.term, parsed.round, parsed.last_log_index, parsed.last_log_term, parsed.voter_incarnation
@@ -427,7 +431,7 @@ def decode_message(payload: Payload, max_bytes: int = MAX_MESSAGE_BYTES) -> Mess
     return message
 
 
-_META_FIELDS = ("cluster_id", "last_index", "last_term", "time_ms", "membership_index", "elapsed_ms")
+_META_FIELDS = ("cluster_id", "last_index", "last_term", "time_ms", "membership_index", "elapsed_ms", "chain")
 _HELLO_FIELDS = tuple(attribute.name for attribute in attrs.fields(Hello))
 
 

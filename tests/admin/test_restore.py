@@ -404,12 +404,12 @@ def test_every_damaged_or_truncated_backup_is_refused_with_the_offset(conf, tmp_
 
 def test_a_backup_in_a_newer_format_is_refused(conf, tmp_path, capsys, monkeypatch):
     """D20."""
-    monkeypatch.setattr(layout, "FORMAT_VERSION", 3)
-    data, _ = encoded(dataclasses.replace(SAVED, elapsed_ms=1))
+    monkeypatch.setattr(layout, "FORMAT_VERSION", 4)
+    data, _ = encoded(dataclasses.replace(SAVED, chain=b"x"))
     monkeypatch.undo()
     (tmp_path / "newer").write_bytes(data)
     said = refused(capsys, 1, tmp_path / "newer", "--config", conf)
-    assert "format 3, but this version of txraft reads format 2" in said
+    assert "format 4, but this version of txraft reads format 3" in said
     assert not (tmp_path / "raft-data").exists()
 
 

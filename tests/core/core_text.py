@@ -134,10 +134,10 @@ def append_entries(
 
 
 def show_message(message: Message) -> str:
-    """Return a message as one line, without digests and without fields that are zero or false."""
+    """Return a message as one line, without checksums and without fields that are zero or false."""
     words = [type(message).__name__]
     for name in message.__slots__:
-        if name == "prev_log_digest":
+        if name.endswith("checksum"):
             continue
         value = getattr(message, name)
         if isinstance(value, LogSlice):

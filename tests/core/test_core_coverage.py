@@ -57,7 +57,7 @@ with measured.collect():
     assert pytest.main(["--long", "-n", "0", "-q", "-p", "no:cacheprovider", *map(str, scripted)]) == 0
 measured.json_report(outfile="all.json")
 # A run that gets there has found a bug of ours.
-measured.exclude("raise (InvariantBroken|CommittedConflict|NotLeading)")
+measured.exclude("raise (InvariantBroken|TwoHistories|NotLeading)")
 measured.exclude("if not 0 < self.heartbeat_ticks < ")
 measured.json_report(outfile="reachable.json")
 measured.report(show_missing=True, skip_covered=True)

@@ -22,7 +22,7 @@ from core_text import (
 )
 
 from txraft.codec import encode_message
-from txraft.core.errors import CommittedConflict, InvalidMessage, NotLeading, TwoHistories, UncommittedFull
+from txraft.core.errors import InvalidMessage, NotLeading, TwoHistories, UncommittedFull
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.raft import RaftSettings
 
@@ -97,7 +97,7 @@ class TestFollower:
         """R09."""
         follower = make_server(term=2, voters="", log="1:a 1:b")
         follower.step("2", append_entries(2, "2@1", leader_commit=2))
-        with pytest.raises(CommittedConflict, match=r"entry 2 .* committed"):
+        with pytest.raises(TwoHistories, match=r"entry 2 .* committed"):
             follower.step("2", append_entries(2, "1@1", "2:x"))
 
     @pytest.mark.parametrize(
@@ -392,31 +392,3 @@ class TestConflictHint:
             theirs = shared + [t * 2 + 9 for t in tail() if t * 2 + 9 >= base]
             to_text = lambda terms: " ".join(f"{t}:x" for t in terms)  # noqa: E731
             assert refusals_until_equal(to_text(mine), to_text(theirs)) <= len(set(mine)) + len(set(theirs)) + 1
-
-
-# -- two histories
-
-
-def exchange(leader, follower):
-    """Let both talk until the follower has the leader's log."""
-    flush(follower)
-    for _ in range(6):
-        tick(leader, SETTINGS.heartbeat_ticks)
-        for one, sender, other in ((leader, "1", follower), (follower, "2", leader)):
-            for receiver, message in flush(one):
-                if receiver == other.server_id:
-                    other.step(sender, message)
-
-
-@pytest.mark.parametrize("log", ["1:a 1:X 1:Y", "1:a 1:X", "1:a 1:b 1:X"])
-def test_a_follower_stops_if_the_leader_has_another_entry_of_the_same_term(log):
-    """D22: two servers have led in term 1, because a third one has voted twice."""
-    with pytest.raises(TwoHistories, match=r"entry \d of term 1 isn't the one that the leader 1 has"):
-        exchange(make_leader(log="1:a 1:b 1:c"), make_server("2", term=1, log=log))
-
-
-@pytest.mark.parametrize("log", ["1:a 1:b 1:c", "1:a 1:b", "1:a 1:b 1:c 1:d", ""])
-def test_a_follower_with_the_leaders_history_copies_its_log(log):
-    leader, follower = make_leader(log="1:a 1:b 1:c"), make_server("2", term=1, log=log)
-    exchange(leader, follower)
-    assert show(follower.log) == show(leader.log)

@@ -25,11 +25,15 @@ def outcome(deferred: Deferred[Any]) -> list[Any]:
     return fired
 
 
-def led() -> tuple[Cluster, RaftNode, RaftNode]:
-    """A cluster, its leader and a follower."""
+def led(is_mixed: bool = False) -> tuple[Cluster, RaftNode, RaftNode]:
+    """A cluster, its leader and a follower. `is_mixed`: the third server is old, so that others may go back, too."""
     cluster = Cluster(seed=1)
+    cluster.servers["s3"].is_old = is_mixed
     cluster.start()
     leader = cluster.elect()
+    if is_mixed and leader is cluster.node("s3"):
+        leader.transfer_leadership("s1")
+        leader = cluster.node("s1")
     cluster.run(0.5)
     return cluster, leader, next(node for node in cluster.running() if node is not leader)
 
@@ -118,7 +122,7 @@ def test_a_removed_server_refuses_requests_at_once():
 
 
 def test_a_leader_of_an_earlier_version_is_not_asked():
-    cluster, leader, follower = led()
+    cluster, leader, follower = led(is_mixed=True)
     leader_id, follower_id = leader.settings.server_id, follower.settings.server_id
     cluster.network.reset()
     cluster.servers[leader_id].transport.is_old = True
@@ -130,7 +134,7 @@ def test_a_leader_of_an_earlier_version_is_not_asked():
 
 
 def test_a_server_that_went_back_to_an_earlier_version_gets_no_late_answer():
-    cluster, leader, follower = led()
+    cluster, leader, follower = led(is_mixed=True)
     follower_id = follower.settings.server_id
     cluster.network.reset()
     cluster.servers[follower_id].transport.is_old = True

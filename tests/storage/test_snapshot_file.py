@@ -145,8 +145,8 @@ def test_sessions_after_a_chunk_are_refused(before):
 
 def test_another_format_is_not_reported_as_damage(monkeypatch):
     """D20."""
-    monkeypatch.setattr(layout, "FORMAT_VERSION", 3)
-    data = Encoder(meta(elapsed_ms=1)).header()
+    monkeypatch.setattr(layout, "FORMAT_VERSION", 4)
+    data = Encoder(meta(chain=b"x")).header()
     monkeypatch.undo()
     with pytest.raises(OtherFormat):
         Decoder().feed(data)

@@ -220,7 +220,7 @@ class RequestVoteResponse(_message.Message):
     def __init__(self, term: _Optional[int] = ..., granted: bool = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...
 
 class AppendEntries(_message.Message):
-    __slots__ = ("term", "prev_log_index", "prev_log_term", "leader_commit", "round", "runs", "silent_voters", "prev_log_digest", "elapsed_ms")
+    __slots__ = ("term", "prev_log_index", "prev_log_term", "leader_commit", "round", "runs", "silent_voters", "elapsed_ms", "checksum", "term_checksum")
     TERM_FIELD_NUMBER: _ClassVar[int]
     PREV_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     PREV_LOG_TERM_FIELD_NUMBER: _ClassVar[int]
@@ -228,8 +228,9 @@ class AppendEntries(_message.Message):
     ROUND_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
     SILENT_VOTERS_FIELD_NUMBER: _ClassVar[int]
-    PREV_LOG_DIGEST_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    TERM_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     term: int
     prev_log_index: int
     prev_log_term: int
@@ -237,12 +238,13 @@ class AppendEntries(_message.Message):
     round: int
     runs: _containers.RepeatedScalarFieldContainer[bytes]
     silent_voters: _containers.RepeatedScalarFieldContainer[str]
-    prev_log_digest: int
     elapsed_ms: int
-    def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., prev_log_digest: _Optional[int] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
+    checksum: int
+    term_checksum: int
+    def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room")
+    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -251,6 +253,7 @@ class AppendEntriesResponse(_message.Message):
     HINT_INDEX_FIELD_NUMBER: _ClassVar[int]
     HINT_TERM_FIELD_NUMBER: _ClassVar[int]
     LACKS_ROOM_FIELD_NUMBER: _ClassVar[int]
+    APPLY_NS_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     match_index: int
@@ -259,7 +262,8 @@ class AppendEntriesResponse(_message.Message):
     hint_index: int
     hint_term: int
     lacks_room: bool
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ...) -> None: ...
+    apply_ns: int
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("term",)
@@ -340,7 +344,7 @@ class SnapshotFrame(_message.Message):
     def __init__(self, offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., position: _Optional[_Union[SnapshotPosition, _Mapping]] = ..., data: _Optional[_Union[SnapshotData, _Mapping]] = ..., end: _Optional[_Union[SnapshotEnd, _Mapping]] = ...) -> None: ...
 
 class SnapshotOffer(_message.Message):
-    __slots__ = ("cluster_id", "last_index", "last_term", "time_ms", "membership", "membership_index", "size", "digest", "elapsed_ms")
+    __slots__ = ("cluster_id", "last_index", "last_term", "time_ms", "membership", "membership_index", "size", "digest", "elapsed_ms", "chain")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     LAST_TERM_FIELD_NUMBER: _ClassVar[int]
@@ -350,6 +354,7 @@ class SnapshotOffer(_message.Message):
     SIZE_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
+    CHAIN_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     last_index: int
     last_term: int
@@ -359,7 +364,8 @@ class SnapshotOffer(_message.Message):
     size: int
     digest: bytes
     elapsed_ms: int
-    def __init__(self, cluster_id: _Optional[str] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., time_ms: _Optional[int] = ..., membership: _Optional[bytes] = ..., membership_index: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
+    chain: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., time_ms: _Optional[int] = ..., membership: _Optional[bytes] = ..., membership_index: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., elapsed_ms: _Optional[int] = ..., chain: _Optional[bytes] = ...) -> None: ...
 
 class SnapshotPosition(_message.Message):
     __slots__ = ("offset",)

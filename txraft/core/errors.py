@@ -9,12 +9,12 @@ class InvariantBroken(AssertionError):
     """
 
 
-class CommittedConflict(InvariantBroken):
-    """A leader's log differs from this server's at or below its commit index."""
-
-
 class TwoHistories(InvariantBroken):
-    """A leader has another entry with the same term and index as this server. So two servers have led in that term."""
+    """The leader's log contradicts this server's. The text says where."""
+
+
+CommittedConflict = TwoHistories
+"""An earlier name."""
 
 
 class InvalidMessage(Exception):

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from txraft.core.candidate import pre_vote, pre_vote_receivers
-from txraft.core.errors import InvalidMessage, TwoHistories
+from txraft.core.errors import InvalidMessage
+from txraft.core.histories import compare_checksum, compare_terms
 from txraft.core.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -112,7 +113,7 @@ class Follower(Role):
         """Append the leader's entries, or refuse them. Paper, Figure 2, AppendEntries receiver."""
         raft = self.raft
         if self.leader_id not in (None, sender):
-            raise self.two_leaders(self.leader_id, sender)
+            raise self.two_leaders(self.leader_id, sender, message)
         if message.entries and message.entries.runs[-1].term > message.term:
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
@@ -121,13 +122,14 @@ class Follower(Role):
         self.is_left = False
         raft.has_news = True
         self._note_round(message.round)
+        compare_terms(raft, message)
         if not raft.log.matches(message.prev_log_index, message.prev_log_term):
             self._refuse(sender, message)
             return
-        self._compare_previous(sender, message)
         changed = raft.merge(message.entries)
         # Claim only what this message proved. Our entries beyond it may be a deposed leader's.
         proved_index = message.entries.last_index
+        compare_checksum(raft, proved_index, message.checksum)
         self.proved_index = max(self.proved_index, proved_index)
         if proved_index == raft.log.last_index:
             # With other entries after those, this leader's time could be ahead of them. See `Raft.elapsed_ms`.
@@ -135,24 +137,6 @@ class Follower(Role):
         raft.commit_to(min(message.leader_commit, proved_index))
         # New entries are acknowledged when they are durable. Without new entries the answer leaves now.
         self._must_answer |= not changed
-
-    def _compare_previous(self, leader_id: str, message: AppendEntries) -> None:
-        """
-        Stop this server if the leader has another entry there, although it has the same term.
-
-        :raises TwoHistories: always in that case. The two state machines may differ, and neither server can tell whose
-            entry was acknowledged.
-        """
-        if not message.prev_log_digest:
-            return
-        digest = self.raft.log.digest(message.prev_log_index)
-        if digest and digest != message.prev_log_digest:
-            raise TwoHistories(
-                f"entry {message.prev_log_index} of term {message.prev_log_term} isn't the one that the leader "
-                f"{leader_id} has. Probably, a server has run with an old copy of its data directory and voted twice. "
-                "Find out which of the two servers has your data. Remove the other one from the cluster, and add it "
-                "again with an empty data directory"
-            )
 
     def prove(self, index: int) -> None:
         """Note, and tell the leader, that the logs are equal up to `index`, where an installed snapshot ends."""
@@ -196,8 +180,11 @@ class Follower(Role):
             return
         self._must_answer = False
         self._answered_index = match_index
-        answer = AppendEntriesResponse(self.raft.term, self.round, match_index, lacks_room=not self.raft.has_room)
-        self.raft.send(self.leader_id, answer)
+        raft = self.raft
+        answer = AppendEntriesResponse(
+            raft.term, self.round, match_index, lacks_room=not raft.has_room, apply_ns=raft.apply_ns
+        )
+        raft.send(self.leader_id, answer)
 
     HANDLERS = {
         PreVote: Role.on_pre_vote,

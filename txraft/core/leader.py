@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
+from txraft.core.chain import CHAIN_START
 from txraft.core.change import Reconfiguration
 from txraft.core.errors import InvalidMessage, UncommittedFull
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, LogSlice
@@ -65,8 +66,19 @@ class Leader(Role):
         self.raft.elapsed_ms = max(self.raft.elapsed_ms, self.raft.log.last_elapsed_ms)
         # A leader can't commit entries of earlier terms by counting copies. It commits an entry of its own term, and
         # the earlier ones with that (paper §5.4.2, §8).
-        self.append_unreserved(EntryKind.NOOP, b"")
+        self.append_unreserved(EntryKind.NOOP, CHAIN_START if self._begins_chain() else b"")
         self.reconfiguration.leadership_began(self.progress)
+
+    def _begins_chain(self) -> bool:
+        """Return whether the chain of checksums begins with this term. It begins anew when a recovery ends the log."""
+        raft = self.raft
+        is_recovered = raft.memberships.at(raft.log.last_index - 1).cluster_id != raft.membership.cluster_id
+        return raft.all_know_checksums and (is_recovered or not raft.log.chain.last)
+
+    def begin_chain(self) -> None:
+        """Begin the chain of checksums in the middle of a term, unless the leadership is being transferred."""
+        if self.reconfiguration.transfer_to is None:
+            self.append_unreserved(EntryKind.NOOP, CHAIN_START)
 
     def append_configuration(self, membership: Membership) -> None:
         """Append a configuration entry. Its membership is in force at once (paper §6)."""
@@ -151,7 +163,7 @@ class Leader(Role):
 
     def on_append_entries(self, sender: str, message: AppendEntries) -> None:
         """Refuse another leader of the same term. See `two_leaders`."""
-        raise self.two_leaders(self.raft.server_id, sender)
+        raise self.two_leaders(self.raft.server_id, sender, message)
 
     def on_append_entries_response(self, sender: str, message: AppendEntriesResponse) -> None:
         """
@@ -262,8 +274,6 @@ class Leader(Role):
         progress.sent(entries.last_index, raft.log.weight(entries) if entries else 0)
         if progress.awaited_index <= raft.commit_index:
             progress.awaited_index = 0
-        # Later entries follow from the one at which the logs first agree.
-        digest = raft.log.digest(prev_log_index) if progress.state is ReplicationState.PROBE else 0
         message = AppendEntries(
             raft.term,
             prev_log_index,
@@ -272,8 +282,9 @@ class Leader(Role):
             self.reads.round,
             entries,
             self.silent_voters,
-            digest,
+            raft.log.checksum(entries.last_index),
             raft.elapsed_ms,
+            raft.log.chain.term_checksum(raft.term),
         )
         raft.send(server_id, message)
 

@@ -11,10 +11,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import reduce
 from itertools import accumulate
-from zlib import crc32
 
-from txraft.core.errors import CommittedConflict
+from txraft.core.chain import Chain, Mark, encode_marks, extended
+from txraft.core.errors import TwoHistories
 
 UNREACHABLE = 1 << 62
 """No cluster reaches this term, index or time in ms. A message or a file that names it is forged or broken."""
@@ -71,6 +72,10 @@ class EntryRun:
     @property
     def last_index(self) -> int:
         return self.first_index + len(self.commands) - 1
+
+    @property
+    def is_noop(self) -> bool:
+        return self.kind == EntryKind.NOOP
 
     def starting_at(self, index: int) -> EntryRun:
         """Return the part from `index` on, or `self` if that is the whole run."""
@@ -176,6 +181,7 @@ class Log:
         self.last_index = base_index
         self.durable_index = base_index
         self.written_index = base_index
+        self.chain = Chain()
         self._commands: list[bytes] = []
         self._spans: list[_Span] = []
         self._span_firsts: list[int] = []
@@ -230,17 +236,33 @@ class Log:
         assert self.base_index < index <= self.last_index, (self.base_index, index, self.last_index)
         return self._commands[index - self.base_index - 1]
 
-    def digest(self, index: int) -> int:
+    def checksum(self, index: int) -> int:
         """
-        Return a checksum of the entry at `index`, or 0 if it isn't in memory.
+        Return the checksum of the entries up to `index`, or 0 if it is missing. See `txraft.core.chain`.
 
-        It tells apart two entries with the same term and index. Correct servers never have such entries.
+        Cost: nothing at the end of the log. Elsewhere a bisect, and at most a pass in C over what one append has added.
         """
-        if not self.base_index < index <= self.last_index:
+        if index == self.last_index:
+            return self.chain.last
+        if not self.base_index <= index < self.last_index:
             return 0
-        span, command = self._span_at(index), self.command(index)
-        # The first bytes are enough. Long commands would take too much time. Earlier versions don't know `elapsed_ms`.
-        return crc32(command[:4096], crc32(b"%d %d %d" % (span.kind, span.time_ms, len(command)))) or 1
+        known_index, checksum = self.chain.nearest(index)
+        if known_index < index:
+            checksum = reduce(extended, self.runs(known_index + 1, index + 1), checksum)
+            self.chain.remember(index, checksum)
+        return checksum
+
+    def chain_state(self, index: int) -> bytes:
+        """Return what a snapshot that ends at `index` keeps of the chain; empty if the chain hasn't begun there."""
+        checksum, term = self.checksum(index), self.term(index) or 0
+        return encode_marks([*self.chain.starts_up_to(index), Mark(index, term, checksum)]) if checksum else b""
+
+    def resume_chain(self, index: int, state: bytes) -> None:
+        """Compute the checksums from the `chain_state` of a snapshot that ends at `index`. Earlier ones are missing."""
+        self.chain, term = Chain(state), self.term(index)
+        for run in self.runs(index + 1, self.last_index + 1):
+            self.chain.extend(run, begins_term=run.term != term)
+            term = run.term
 
     def _span_at(self, index: int) -> _Span:
         return self._spans[bisect_right(self._span_firsts, index) - 1]
@@ -253,34 +275,36 @@ class Log:
         Cost: list.extend; a new run only if term, kind or times differ from the last entry's.
         """
         first_index = self.last_index + 1
-        self._extend(first_index, term, kind, max(time_ms, self.last_time_ms), commands, elapsed_ms)
+        self._extend(EntryRun(first_index, term, kind, max(time_ms, self.last_time_ms), list(commands), elapsed_ms))
         # Runs that are received later would follow these entries, and the cache would have a gap.
         self._received = []
         return first_index
 
-    def _extend(
-        self, first_index: int, term: int, kind: EntryKind, time_ms: int, commands: Sequence[bytes], elapsed_ms: int
-    ) -> None:
+    def _extend(self, run: EntryRun) -> None:
+        if run.elapsed_ms < self.last_elapsed_ms:
+            # Tools that change a stopped server's log append entries with 0.
+            run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, self.last_elapsed_ms)
+        first_index, commands, last_term = run.first_index, run.commands, self.last_term
         assert first_index == self.last_index + 1 and commands, (first_index, self.last_index, len(commands))
-        assert term >= self.last_term, (term, self.last_term)
-        # Tools that change a stopped server's log append entries with 0.
-        elapsed_ms = max(elapsed_ms, self.last_elapsed_ms)
-        stamp = (term, kind, time_ms, elapsed_ms)
+        assert run.term >= last_term, (run.term, last_term)
+        self.chain.extend(run, begins_term=run.term != last_term)
+        stamp = (run.term, run.kind, run.time_ms, run.elapsed_ms)
         last = self._spans[-1] if self._spans else None
         if last is None or (last.term, last.kind, last.time_ms, last.elapsed_ms) != stamp:
-            self._spans.append(_Span(first_index, term, kind, time_ms, elapsed_ms))
+            self._spans.append(_Span(first_index, *stamp))
             self._span_firsts.append(first_index)
         self._commands.extend(commands)
         self.last_index += len(commands)
 
     def extend(self, run: EntryRun) -> None:
         """Append a run that another server made. It must begin right after the last entry."""
-        self._extend(run.first_index, run.term, run.kind, run.time_ms, run.commands, run.elapsed_ms)
+        self._extend(run)
         self._received.append(run)
 
     def truncate(self, last_index: int) -> None:
         """Drop all entries after `last_index`, also durable ones."""
         assert self.base_index <= last_index <= self.last_index, (self.base_index, last_index, self.last_index)
+        self.chain.truncate(last_index, self.checksum(last_index))
         del self._commands[last_index - self.base_index :]
         keep = bisect_right(self._span_firsts, last_index)
         del self._spans[keep:], self._span_firsts[keep:]
@@ -293,6 +317,8 @@ class Log:
     def compact(self, index: int) -> None:
         """Drop the entries up to `index`, since a durable snapshot has them. Keep the term and times at `index`."""
         assert self.base_index < index <= self.durable_index, (self.base_index, index, self.durable_index)
+        self.checksum(index)
+        self.chain.compact(index)
         at = bisect_right(self._span_firsts, index) - 1
         span = self._spans[at]
         stop = self._span_firsts[at + 1] if at + 1 < len(self._spans) else self.last_index + 1
@@ -308,6 +334,7 @@ class Log:
 
     def reset(self, base_index: int, base_term: int, base_time_ms: int, base_elapsed_ms: int = 0) -> None:
         """Drop the whole log, and continue after a snapshot that ends with this entry."""
+        self.chain = Chain()
         self._commands, self._spans, self._span_firsts = [], [], []
         self._cached_slice, self._received = None, []
         self.base_index, self.base_term = base_index, base_term
@@ -346,16 +373,15 @@ class Log:
 
         Return None if the log had all of them. Then later entries stay, too, since the message may be an old one.
 
-        :raises CommittedConflict: the difference is at or below `commit_index`.
+        :raises TwoHistories: the difference is at or below `commit_index`.
         Source: paper, Figure 2, AppendEntries receiver, steps 3 and 4.
         """
         conflict = self.first_conflict(entries)
         if conflict is None:
             return None
         if conflict <= commit_index:
-            raise CommittedConflict(
-                f"a leader replaces entry {conflict} of term {self.term(conflict)}, which is committed here "
-                f"(commit index {commit_index})"
+            raise TwoHistories(
+                f"entry {conflict} of term {self.term(conflict)} is committed here, but the leader has another"
             )
         if conflict <= self.last_index:
             self.truncate(conflict - 1)

@@ -109,8 +109,8 @@ class AppendEntries:
     Paper, Figure 2. A heartbeat has no entries. `round` is the newest one of the leader's `ReadQueue`.
 
     `silent_voters` are those that the leader hasn't heard for an election timeout. This is for operators.
-    `prev_log_digest` is that of the entry at `prev_log_index`, or 0 if the receiver needn't compare it. See
-    `Log.digest`. `elapsed_ms` is the leader's `Raft.elapsed_ms` when it sent the message.
+    `checksum` is the leader's `Log.checksum` at the end of `entries`, and `term_checksum` the one at the first entry of
+    `term`. `elapsed_ms` is the leader's `Raft.elapsed_ms` when it sent the message.
     """
 
     term: int
@@ -120,8 +120,9 @@ class AppendEntries:
     round: int
     entries: LogSlice
     silent_voters: tuple[str, ...] = ()
-    prev_log_digest: int = 0
+    checksum: int = 0
     elapsed_ms: int = 0
+    term_checksum: int = 0
 
 
 @dataclass(slots=True)
@@ -133,6 +134,7 @@ class AppendEntriesResponse:
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
     `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
+    `apply_ns` is the follower's `Raft.apply_ns`.
     """
 
     term: int
@@ -143,6 +145,7 @@ class AppendEntriesResponse:
     hint_index: int = 0
     hint_term: int = 0
     lacks_room: bool = False
+    apply_ns: int = 0
 
 
 @dataclass(slots=True)

@@ -155,6 +155,10 @@ class Raft:
     """Whether this server takes commands when it leads. See `set_room`."""
     is_disk_full = False
     """The disk had no room for entries. This server writes none until `disk_has_room`, also if it leads."""
+    all_know_checksums = False
+    """Set by the owner: if this server is elected, its first entry may begin the chain of checksums."""
+    apply_ns = 0
+    """Set by the owner: how long the state machine has lately needed for a command, or 0. The leader is told."""
 
     time_ms = 0
     """Wall clock in ms since 1970. Entries are stamped with it. See `set_time`."""
@@ -197,8 +201,8 @@ class Raft:
         self.commit_index = self.applied_index = snapshot.last_index if snapshot is not None else 0
         assert log.base_index <= self.commit_index <= log.last_index, (log.base_index, snapshot, log.last_index)
         self.memberships = MembershipHistory()
-        if snapshot is not None and snapshot.membership_index <= log.base_index:
-            self.memberships = history_from(snapshot)
+        if snapshot is not None:
+            self._continue_from(snapshot)
         self._note_memberships(log.base_index + 1)
         self.durable_state = HardState(hard_state.term, hard_state.voted_for)
         """The term and vote on disk."""
@@ -219,6 +223,13 @@ class Raft:
         """Messages that wait for the disk. Only the newest for each receiver and class, so that they stay few."""
         self._outstanding: Persist | None = None
         self.role: Role = Follower(self, None)
+
+    def _continue_from(self, snapshot: SnapshotMeta) -> None:
+        """Take from the snapshot on disk what the log no longer says."""
+        if snapshot.chain:
+            self.log.resume_chain(snapshot.last_index, snapshot.chain)
+        if snapshot.membership_index <= self.log.base_index:
+            self.memberships = history_from(snapshot)
 
     # -- state
 
@@ -533,6 +544,7 @@ class Raft:
             membership=membership.encode(),
             membership_index=self.memberships.index_at(index),
             elapsed_ms=self.log.elapsed_ms(index),
+            chain=self.log.chain_state(index),
         )
 
     def compact(self, index: int) -> bool:
@@ -592,6 +604,7 @@ class Raft:
             self.commit_to(snapshot.last_index)
         else:
             self.log.reset(snapshot.last_index, snapshot.last_term, snapshot.time_ms, snapshot.elapsed_ms)
+            self.log.resume_chain(snapshot.last_index, snapshot.chain)
             self.elapsed_ms = snapshot.elapsed_ms
             self.void_write()
             self.memberships = memberships

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from txraft.core.errors import InvalidMessage, InvariantBroken
 from txraft.core.messages import (
+    AppendEntries,
     Message,
     PreVote,
     PreVoteResponse,
@@ -59,14 +60,15 @@ class Role:
     def ignore(self, sender: str, message: Message) -> None:
         """Drop a late answer to a role that this server no longer has."""
 
-    def two_leaders(self, leader_id: str | None, sender: str) -> Exception:
+    def two_leaders(self, leader_id: str | None, sender: str, message: AppendEntries) -> Exception:
         """
         Return the error for a second leader in one term.
 
-        If both are members, a rule of Raft is broken, and this server must stop. Otherwise a stranger claims to lead.
+        If both are members, a server has voted twice. With checksums, it is enough to refuse the second leader: the one
+        without a quorum soon follows the other, and then finds the difference. Without them, this server must stop.
         """
         problem = f"two leaders in term {self.raft.term}: {leader_id} and {sender}"
-        is_broken = {leader_id, sender} <= {*self.raft.membership.members}
+        is_broken = {leader_id, sender} <= {*self.raft.membership.members} and not message.term_checksum
         return InvariantBroken(problem) if is_broken else InvalidMessage(problem)
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:

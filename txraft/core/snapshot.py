@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from txraft.core.chain import Mark, decode_marks
 from txraft.core.log import UNREACHABLE
 from txraft.core.membership import Membership
 from txraft.core.progress import Progress, ReplicationState
@@ -25,8 +26,8 @@ class SnapshotMeta:
 
     `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was in force there. It
     comes from `Membership.encode` and the entry at `membership_index`. `machine` is the id of the state machine, or
-    empty if an earlier version took the snapshot; see `txraft.core.machine_id`. A snapshot never has a server's term or
-    vote.
+    empty if an earlier version took the snapshot; see `txraft.core.machine_id`. `chain` has the log's checksums, or
+    is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
     """
 
     cluster_id: str
@@ -37,6 +38,18 @@ class SnapshotMeta:
     membership_index: int
     machine: str = ""
     elapsed_ms: int = 0
+    chain: bytes = b""
+
+    def marks(self) -> list[Mark]:
+        """
+        Return the decoded `chain`.
+
+        :raises ValueError: no cluster has such a snapshot.
+        """
+        marks = decode_marks(self.chain)
+        if marks and (marks[-1].at_index, marks[-1].term) != (self.last_index, self.last_term):
+            raise ValueError(f"the snapshot ends at {self.last_index}, but its checksums end at {marks[-1].at_index}")
+        return marks
 
     def members(self) -> Membership:
         """
@@ -49,6 +62,7 @@ class SnapshotMeta:
             raise ValueError(f"no cluster has an entry {index} of term {term} at {time_ms} ms")
         if self.membership_index > index:
             raise ValueError(f"the snapshot ends at {index}, before its membership at {self.membership_index}")
+        self.marks()
         return Membership.decode(self.membership)
 
 

@@ -19,6 +19,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.core.cluster_id import name_of
+from txraft.core.errors import TwoHistories
+from txraft.core.histories import compare_snapshot
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.errors import ProtocolError, StorageError
@@ -265,11 +267,13 @@ class SnapshotReceiver:
         clock: IReactorTime,
         live_raft: Callable[[], Raft | None],
         install: Install,
+        fail_with: Callable[[Exception], None] = lambda error: None,
     ) -> None:
         """
         :param live_raft: see `RaftNode.live_raft`.
         :param install: called with a durable snapshot, and with the function that makes it the state. That function is
             None if this server has all entries of the snapshot.
+        :param fail_with: see `RaftNode.fail_with`.
         """
         self.received_count = 0
         self.failure = ""
@@ -278,6 +282,7 @@ class SnapshotReceiver:
         self._clock = clock
         self._live_raft = live_raft
         self._install = install
+        self._fail_with = fail_with
         self._incoming: Incoming | None = None
         self._said_at = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
         self._restoring = DeferredLock()
@@ -303,6 +308,12 @@ class SnapshotReceiver:
         except ValueError as error:
             # Refused now, because a snapshot that the core can't install would stop this server.
             raise ProtocolError(f"an impossible snapshot: {error}") from error
+        try:
+            # Before it is on disk: from then on, even a restart would replace the log with it.
+            compare_snapshot(raft, offer.meta)
+        except TwoHistories as error:
+            self._fail_with(error)
+            raise ProtocolError("a snapshot of another history") from error
         # Entries that are only in memory don't count: they may stay unwritten until a newer snapshot comes. See
         # `LogLimit`.
         if offer.meta.last_index <= min(raft.commit_index, raft.log.durable_index):

@@ -113,7 +113,7 @@ class SnapshotKeeper:
         self._store: ISnapshotStore = log_store.snapshots
         self._clock = clock
         self._sender = SnapshotSender(self._store, transport, clock, self._take_in_time)
-        self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install)
+        self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install, node.fail_with)
         self.taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()

@@ -38,7 +38,9 @@ class Upgrades:
     def active_level(self) -> Level:
         """The level that the cluster is known to use already."""
         raft = self._node.raft
-        return Level.V0_2 if raft is not None and raft.elapsed_ms else Level.V0_1
+        if raft is None:
+            return Level.V0_1
+        return Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1
 
     def all_know(self, level: Level) -> bool:
         """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
@@ -63,6 +65,9 @@ class Upgrades:
         is_leading = isinstance(raft.role, Leader)
         if is_leading and not raft.elapsed_ms and not any(map(raft.membership.incarnation, self.behind(Level.V0_2))):
             raft.elapsed_ms = 1
+        raft.all_know_checksums = self.active_level >= Level.V0_3 or not self.behind(Level.V0_3)
+        if isinstance(raft.role, Leader) and raft.all_know_checksums and not raft.log.chain.last:
+            raft.role.begin_chain()
         # Release 0.2 may count elapsed time although a member runs 0.1. That member must keep its vote.
         if (level := self.active_level) > max(self._required, Level.V0_2):
             self._required = level
@@ -70,7 +75,7 @@ class Upgrades:
 
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
-        if self._required < CURRENT:
+        if self._required < CURRENT or not raft.log.chain.last:
             self._raise_level(raft)
         leader = raft.role
         # A machine may have a length, and be false.

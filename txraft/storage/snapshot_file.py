@@ -6,13 +6,15 @@ A snapshot file is a row of frames. `txraft.framing` adds a length and a checksu
 **Header**, the first frame:
 
     8 bytes  magic "txraftSN"
-    4        format version: 1, or 2 if the header has an elapsed time
+    4        format version: 1; 2 if the header has an elapsed time; 3 if it has checksums, too
     8        index of the last entry in the snapshot
     8        term of that entry
     8        time of that entry, ms since 1970
     8        index of the membership below
     4        length of the cluster id
-    8        elapsed time of the last entry, ms; only in version 2; see `Raft.elapsed_ms`
+    8        elapsed time of the last entry, ms; from version 2 on; see `Raft.elapsed_ms`
+    4        length of the log's checksums; from version 3 on
+    ...      those checksums; see `txraft.core.chain.encode_marks`
     ...      cluster id, UTF-8
     ...      the membership in force at the last entry, encoded as in the log, and the id of the state machine; see
              `txraft.core.machine_id.label`
@@ -53,7 +55,7 @@ from txraft.framing import HEADER_BYTES, FramingError, Splitter, frame
 from txraft.interfaces import Snapshot
 from txraft.storage.files import IFileSystem, Syncs, other_format
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 RECORD_BYTES = 1 << 20
 """The most bytes of a chunk in one record. Longer chunks take several."""
 DIGEST_BYTES = 32
@@ -101,22 +103,28 @@ class Trailer:
 def _encode_meta(meta: SnapshotMeta) -> bytes:
     cluster_id, membership = meta.cluster_id.encode(), label(meta.membership, meta.machine)
     numbers = (meta.last_index, meta.last_term, meta.time_ms, meta.membership_index)
-    # Without an elapsed time, earlier versions can read the file, too. They may still be in the cluster then.
-    version, elapsed = (FORMAT_VERSION, _ELAPSED.pack(meta.elapsed_ms)) if meta.elapsed_ms else (1, b"")
-    return _HEADER.pack(_MAGIC, version, *numbers, len(cluster_id)) + elapsed + cluster_id + membership
+    # The lowest version that has room for it all, since members with an earlier release may need the file.
+    version = FORMAT_VERSION if meta.chain else 2 if meta.elapsed_ms else 1
+    added = (_ELAPSED.pack(meta.elapsed_ms), _LENGTH.pack(len(meta.chain)) + meta.chain)[: version - 1]
+    return b"".join([_HEADER.pack(_MAGIC, version, *numbers, len(cluster_id)), *added, cluster_id, membership])
 
 
 def _decode_meta(payload: bytes) -> SnapshotMeta:
     if payload[: len(_MAGIC)] != _MAGIC or len(payload) < _HEADER.size:
         raise BadSnapshot("this is not a txraft snapshot")
     _, version, last_index, last_term, time_ms, membership_index, length = _HEADER.unpack_from(payload)
-    if version not in (1, FORMAT_VERSION):
+    if not 1 <= version <= FORMAT_VERSION:
         raise OtherFormat(version)
-    rest, elapsed_ms = payload[_HEADER.size :], 0
+    rest, elapsed_ms, chain = payload[_HEADER.size :], 0, b""
     if version > 1:
         if len(rest) < _ELAPSED.size:
             raise BadSnapshot("the header is too short")
         [elapsed_ms], rest = _ELAPSED.unpack_from(rest), rest[_ELAPSED.size :]
+    if version > 2:
+        stop = _LENGTH.size + int.from_bytes(rest[: _LENGTH.size])
+        if len(rest) < stop:
+            raise BadSnapshot("the header is too short")
+        chain, rest = rest[_LENGTH.size : stop], rest[stop:]
     try:
         cluster_id = rest[:length].decode()
     except UnicodeDecodeError:
@@ -124,7 +132,9 @@ def _decode_meta(payload: bytes) -> SnapshotMeta:
     if length > len(rest):
         raise BadSnapshot(f"the cluster id should have {length} bytes, but only {len(rest)} follow")
     membership, machine = split_label(rest[length:])
-    return SnapshotMeta(cluster_id, last_index, last_term, time_ms, membership, membership_index, machine, elapsed_ms)
+    return SnapshotMeta(
+        cluster_id, last_index, last_term, time_ms, membership, membership_index, machine, elapsed_ms, chain
+    )
 
 
 class _Tally:

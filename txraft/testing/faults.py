@@ -101,6 +101,14 @@ class Faults:
             if call.active():
                 call.cancel()
 
+    def upgrade(self) -> None:
+        """Install this release on all servers that have an earlier one, and restart those that run."""
+        for server_id, server in sorted(self._servers.items()):
+            was_old, server.is_old = server.is_old, False
+            if was_old and server.node is not None:
+                self.do_crash(server_id, "all")
+                self._start(server_id)
+
     def end_damage(self) -> None:
         """Give all servers their own disks back."""
         self._damage.end()

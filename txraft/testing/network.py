@@ -421,7 +421,11 @@ class SimulatedTransport:
         return self._registry.timings
 
     def identities(self) -> Mapping[str, Identity]:
-        return self._registry.identities
+        known = self._registry.identities
+        if not self.is_old:
+            return known
+        # An earlier release begins nothing that a later one has brought.
+        return {server_id: attrs.evolve(each, level=min(each.level, Level.V0_2)) for server_id, each in known.items()}
 
     def link_status(self, server_id: str) -> str:
         return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"

@@ -259,6 +259,9 @@ class Simulation:
                 self.faults.carry_out(action)
         cluster.true_time = None
         self.faults.end()
+        if self.options.ending == "agreement" or any(action.kind in KINDS for action in self.schedule):
+            # A cluster refuses an earlier release once it has been without one.
+            self.faults.upgrade()
         getattr(self._endings, self.options.ending)()
         cluster.run(self._election_s)
         if self.options.ending == "agreement":

@@ -397,9 +397,9 @@ def new_server(saved: SnapshotMeta, identity: Identity) -> NewServer:
     Return the first server of a new cluster, with the state that `saved` describes.
 
     The snapshot's membership entry now names this server alone. That is safe, because no other server has the entries
-    before it, and the new cluster never sends them.
+    before it, and the new cluster never sends them. The new cluster begins a chain of checksums of its own.
     """
     me = identity.server_id
     membership = Membership(identity.cluster_id, (me,), incarnations=((me, identity.incarnation),))
-    meta = dataclasses.replace(saved, cluster_id=identity.cluster_id, membership=membership.encode())
+    meta = dataclasses.replace(saved, cluster_id=identity.cluster_id, membership=membership.encode(), chain=b"")
     return NewServer(identity, meta)

@@ -1,0 +1,138 @@
+"""
+The log's chain of checksums. Each entry's checksum covers that entry and all before it.
+
+Raft takes entries with the same index and term for equal. That fails if a disk goes back to an older copy, because its
+server may then vote twice in one term. Checksums show it: see `txraft.core.histories`.
+
+The chain begins at a no-op with the data `CHAIN_START`, which a leader appends once all members know checksums. Before
+that, the checksum is 0, which means "missing". Checksums aren't stored in the log. Each server computes them from the
+entries, and from the state of the chain in its snapshot.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+from zlib import crc32
+
+if TYPE_CHECKING:
+    from txraft.core.log import EntryRun
+
+CHAIN_START = b"checksums"
+
+MAX_TERM_STARTS = 128
+"""How many of the last terms a snapshot describes."""
+
+_PRESENT = 1 << 32
+"""This bit is set in each checksum, since a CRC-32 can be 0."""
+
+_STAMP = struct.Struct(">QQQB")
+_MARK = struct.Struct(">QQQ")
+
+
+class Mark(NamedTuple):
+    """An entry of a log, and its checksum."""
+
+    at_index: int
+    term: int
+    checksum: int
+
+
+def extended(checksum: int, run: EntryRun) -> int:
+    """
+    Return the checksum at the end of `run`. `checksum` is the one of the entry before it.
+
+    The result doesn't depend on how entries are split into runs: each command is followed by four bytes that stand for
+    its term, kind and times. Cost: one join and one CRC in C.
+    """
+    commands = run.commands
+    if run.is_noop and CHAIN_START in commands:
+        checksum, commands = _PRESENT, commands[-1 - commands[::-1].index(CHAIN_START) :]
+    if not checksum:
+        return 0
+    stamp = crc32(_STAMP.pack(run.term, run.time_ms, run.elapsed_ms, run.kind)).to_bytes(4)
+    return crc32(stamp, crc32(stamp.join(commands), checksum)) | _PRESENT
+
+
+def encode_marks(marks: list[Mark]) -> bytes:
+    """Return the state of a chain for a snapshot: the first entries of the last terms, then the snapshot's last one."""
+    return b"".join(_MARK.pack(*mark) for mark in marks)
+
+
+def decode_marks(data: bytes) -> list[Mark]:
+    """
+    Return the argument of `encode_marks`.
+
+    :raises ValueError: `encode_marks` didn't make these bytes.
+    """
+    if len(data) % _MARK.size or len(data) > (MAX_TERM_STARTS + 1) * _MARK.size:
+        raise ValueError(f"the checksums of a snapshot can't have {len(data)} bytes")
+    return [Mark(*fields) for fields in _MARK.iter_unpack(data)]
+
+
+class Chain:
+    """
+    The checksums of one log at some indexes. `Log.checksum` computes those in between.
+
+    :ivar last: the checksum of the log's last entry.
+    :ivar term_starts: the first entry of each term, if it has a checksum. These outlast compaction, so that a log can
+        be compared with a snapshot that ends far behind it.
+    """
+
+    def __init__(self, state: bytes = b"") -> None:
+        """:param state: from `encode_marks`; empty if the chain hasn't begun."""
+        marks = decode_marks(state)
+        self.term_starts = marks[:-1]
+        self.last = marks[-1].checksum if marks else 0
+        self._indexes = [mark.at_index for mark in marks[-1:]]
+        self._checksums = [mark.checksum for mark in marks[-1:]]
+
+    def extend(self, run: EntryRun, begins_term: bool) -> None:
+        """Add the run that follows the last entry."""
+        checksum = extended(self.last, run)
+        if not checksum:
+            return
+        if not self._indexes:
+            self.remember(run.first_index - 1, 0)
+        if begins_term and (first := extended(self.last, run.before(run.first_index + 1))):
+            self.term_starts.append(Mark(run.first_index, run.term, first))
+        self.last = checksum
+        self._indexes.append(run.last_index)
+        self._checksums.append(checksum)
+
+    def nearest(self, index: int) -> tuple[int, int]:
+        """Return the last index up to `index` whose checksum is known, and that checksum. (index, 0) if none is."""
+        at = bisect_right(self._indexes, index) - 1
+        return (self._indexes[at], self._checksums[at]) if at >= 0 else (index, 0)
+
+    def remember(self, index: int, checksum: int) -> None:
+        """Keep a checksum that was computed, so that the next ones needn't begin so far back."""
+        at = bisect_right(self._indexes, index)
+        self._indexes.insert(at, index)
+        self._checksums.insert(at, checksum)
+
+    def term_checksum(self, term: int) -> int:
+        """Return the checksum of the first entry of `term`, or 0. No entry may have a later term."""
+        starts = self.term_starts
+        return starts[-1].checksum if starts and starts[-1].term == term else 0
+
+    def starts_up_to(self, index: int) -> list[Mark]:
+        """Return the last `MAX_TERM_STARTS` of `term_starts` up to `index`."""
+        return self.term_starts[: self._count_starts(index)][-MAX_TERM_STARTS:]
+
+    def _count_starts(self, index: int) -> int:
+        return bisect_right(self.term_starts, index, key=attrgetter("at_index"))
+
+    def truncate(self, last_index: int, checksum: int) -> None:
+        """Forget what follows the entry at `last_index`, which has this checksum."""
+        keep = bisect_right(self._indexes, last_index) if checksum else 0
+        del self._indexes[keep:], self._checksums[keep:], self.term_starts[self._count_starts(last_index) :]
+        self.last = checksum
+
+    def compact(self, index: int) -> None:
+        """Forget the checksums before `index`. `Log.checksum` must have been asked for the one at `index`."""
+        gone = bisect_right(self._indexes, index - 1)
+        del self._indexes[:gone], self._checksums[:gone]
+        del self.term_starts[: max(0, self._count_starts(index) - MAX_TERM_STARTS)]
