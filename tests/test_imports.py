@@ -82,6 +82,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.messages",
     ),
     "txraft.node": (
+        "txraft.__version__",
         "txraft.renamed",
         "txraft.histogram",
         "txraft.__version__",
@@ -208,7 +209,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.open_files",
         "txraft.supervision",
     ),
-    "txraft.signals": ("txraft.config.keys", "txraft.errors"),
+    "txraft.signals": ("txraft.logs", "txraft.config.keys", "txraft.errors"),
     "txraft.tap": ("txraft",),
     "txraft.embedding": (
         "txraft.client",

@@ -14,8 +14,9 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
-from twisted.logger import ILogObserver, Logger, textFileLogObserver
+from twisted.logger import ILogObserver, Logger
 
+from txraft import logs
 from txraft.config.keys import KEYS, Config
 from txraft.errors import ConfigError
 
@@ -40,9 +41,9 @@ class LogFile:
         if is_new:
             os.fchown(self._file.fileno(), *owner)
 
-    def observer(self) -> ILogObserver:
+    def observer(self, log_format: str = "text", server_id: str = "") -> ILogObserver:
         """Return the observer that writes to this file."""
-        return textFileLogObserver(self._file)
+        return logs.observer(self._file, log_format, server_id)
 
     def reopen(self) -> None:
         """

@@ -28,8 +28,9 @@ from twisted.python import usage
 from twisted.python.components import Componentized
 
 import txraft
+from txraft import logs
 from txraft.admin.http.gate import Gate, read_token
-from txraft.admin.http.service import AdminService, host_names
+from txraft.admin.http.service import AdminService, host_names, metrics_service
 from txraft.admin.operations import Operations
 from txraft.admin.private_files import read_private
 from txraft.config import report
@@ -40,6 +41,7 @@ from txraft.config.reading import NotInDns, check_client_port, load_config
 from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.monitoring.monitor import Monitor
 from txraft.net.addresses import parse_address
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.node import RaftNode
@@ -199,7 +201,7 @@ def makeService(options: Options) -> IService:
     server = _make_or_exit(options.plan, reactor)
     effects = reload_effects(server.transport, server.http, server.tls)
     reload = Reload(options.plan.config, config_reader(options, reactor), effects)
-    join = functools.partial(join_process, reactor, options.parent, reload)
+    join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     return ServerProcess(reactor, server.node, server.parts, join)
 
 
@@ -256,7 +258,9 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         (rpc_port, "rpc_port"),
         (http_port, "http_server_port"),
         *((port, key) for port, _, key in manholes),
+        *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
         (node, "data_dir"),
+        (Monitor(operations.health, operations.history, reactor), "data_dir"),
         (FileCheck(reactor, node), "data_dir"),
         (front_end, front_end_key),
         (http, "http_server_port"),
@@ -350,7 +354,11 @@ def _monitor_token(config: Config) -> bytes | None:
 
 
 def join_process(
-    reactor: Any, twistd: Mapping[str, Any] | None, reload: Callable[[], object], application: Componentized
+    reactor: Any,
+    twistd: Mapping[str, Any] | None,
+    config: Config,
+    reload: Callable[[], object],
+    application: Componentized,
 ) -> None:
     """
     Open the log file for `twistd`, handle the signals of operators, and make room for many connections.
@@ -363,7 +371,10 @@ def join_process(
     except OSError as error:
         raise SystemExit(f"can't log to {error.filename}: {error.strerror}") from None
     if log_file is not None:
-        application.setComponent(ILogObserver, log_file.observer())
+        application.setComponent(ILogObserver, log_file.observer(config.log_format, config.server_id))
+    elif twistd is not None and not twistd["syslog"]:
+        # twistd prefers its option --logger to this.
+        application.setComponent(ILogObserver, logs.observer(sys.stdout, config.log_format, config.server_id))
     handle_signals(reactor, log_file, reload)
     raise_open_files_limit()
 
@@ -388,6 +399,14 @@ def make_http(
     gate = Gate(names, operations.is_member, token, _monitor_token(config))
     port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port, secure)
     return port, AdminService(reactor, operations, gate, port, config.admin_address, config.snapshot_bandwidth)
+
+
+def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[Service]:
+    """Return the port and the service of `metrics_port`, or nothing if it is off."""
+    if config.metrics_port is None or config.metrics_bind_ip is None:
+        return []
+    port = ReservedPort(reactor, config.metrics_bind_ip, config.metrics_port)
+    return [port, metrics_service(reactor, operations, port)]
 
 
 def make_manholes(config: Config, operations: Operations, reactor: Any) -> list[tuple[ReservedPort, Service, str]]:

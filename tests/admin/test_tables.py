@@ -63,7 +63,7 @@ class AnswerTests(SynchronousTestCase):
     def test_a_healthy_leader_says_so_in_its_status(self) -> None:
         _, found = operations()
         text = "\n".join(tables.status(found.status()))
-        for fact in ("role        leader", "cluster     simulated", "Healthy: nothing is pending.", "uptime      "):
+        for fact in ("role        leader", "cluster     simulated", "Healthy: all 3 voters are up.", "uptime      "):
             self.assertIn(fact, text)
 
     def test_status_shows_log_size_newest_snapshot_and_transfers(self) -> None:

@@ -172,6 +172,10 @@ class AdminClient:
         """Fires with the status of the first server that answers."""
         return Deferred.fromCoroutine(self._anywhere("/v1/status"))
 
+    def health(self) -> Deferred[Answer]:
+        """Fires with the verdict of the first server that answers. See `Operations.cluster_health`."""
+        return Deferred.fromCoroutine(self._anywhere("/v1/health"))
+
     def why(self) -> Deferred[Answer]:
         """Fires with what blocks the first server that answers."""
         return Deferred.fromCoroutine(self._anywhere("/v1/why"))

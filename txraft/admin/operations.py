@@ -21,6 +21,9 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.interfaces import REFUSED, Snapshot
+from txraft.monitoring.health import Health
+from txraft.monitoring.metrics import Metrics
+from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
 from txraft.node.membership import ChangePlan, Constitution, already_so
@@ -56,6 +59,7 @@ class Operations:
         seconds: Callable[[], float] = time.monotonic,
         read_command: Callable[[str], bytes] = _takes_no_text,
         warnings: Callable[[], Sequence[str]] = tuple,
+        certificate_end_s: Callable[[], float] | None = None,
     ) -> None:
         """
         :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
@@ -65,8 +69,12 @@ class Operations:
         :param read_command: turns what an operator types into a command for the state machine, or raises
             `CommandRefused`.
         :param warnings: returns sentences about this server that the node doesn't know.
+        :param certificate_end_s: see `Metrics`.
         """
         self.node = node
+        self.health = Health(node, seconds, warnings)
+        self.history = History()
+        self.metrics = Metrics(self.health, certificate_end_s)
         self._warnings = warnings
         self._read_command = read_command
         self._probe = probe
@@ -77,7 +85,7 @@ class Operations:
     # -- look
 
     def status(self) -> Answer:
-        """Return the fields of `NodeStatus`, `incarnation` and `uptime_s`. `members` is as from `members`."""
+        """Return the fields of `NodeStatus`, `verdict`, `incarnation` and `uptime_s`. See also `members`."""
         status = attrs.asdict(self.node.status())
         uptime_s = self._seconds() - self._began
         return status | {
@@ -86,6 +94,19 @@ class Operations:
             "incarnation": self.node.identity.incarnation,
             "uptime_s": uptime_s,
             "hand_over_to": status["transfer_to"],
+            "verdict": attrs.asdict(self.health.look().verdict),
+        }
+
+    def cluster_health(self) -> Answer:
+        """Return the fields of `ClusterHealth`: the verdict, and the state of each member."""
+        return attrs.asdict(self.health.look())
+
+    def recent(self) -> Answer:
+        """Return the `samples` and `events` of `History`, and `now_s`, this server's time in seconds since 1970."""
+        return {
+            "now_s": time.time(),
+            "samples": [attrs.asdict(sample, recurse=False) for sample in self.history.samples],
+            "events": [attrs.asdict(event, recurse=False) for event in self.history.events],
         }
 
     def members(self) -> list[Answer]:

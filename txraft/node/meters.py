@@ -13,6 +13,7 @@ class Meters:
     Counts since the start of a server. A leader also counts the commands that other servers pass on to it.
 
     :ivar seconds: the server's clock.
+    :ivar syncs: the time of each sync of the log store; None if the store doesn't measure it.
     :ivar applied: proposals that got their result, by the time since the first one of their batch arrived.
     :ivar refused: proposals for which nothing was done.
     :ivar unknown: proposals that failed with `OutcomeUnknown`.
@@ -23,8 +24,9 @@ class Meters:
     :ivar count_clients: returns how many clients are connected. The service for clients sets it.
     """
 
-    def __init__(self, seconds: Callable[[], float] = float) -> None:
+    def __init__(self, seconds: Callable[[], float] = float, syncs: Histogram | None = None) -> None:
         self.seconds = seconds
+        self.syncs = syncs
         self.applied = Histogram()
         self.refused = 0
         self.unknown = 0

@@ -29,6 +29,7 @@ from txraft.core.change import Change
 from txraft.core.cluster_id import has_epoch, may_be_one
 from txraft.core.errors import InvalidMessage, UncommittedFull
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, Log
 from txraft.core.membership import Contact, Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
@@ -151,7 +152,8 @@ class RaftNode(Service):
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
         self.checks: list[Check] = []
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
-        self.meters = Meters(lambda: clock.seconds())  # The start replaces this method of a reactor.
+        # Not `clock.seconds` itself, because the start replaces this method of a reactor.
+        self.meters = Meters(lambda: clock.seconds(), getattr(log_store, "sync_times", None))
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self.watches = Watches(self, clock)
         self._forwarder = Forwarder(self, self._proposals, self._reads, transport, clock, rng)
@@ -494,6 +496,16 @@ class RaftNode(Service):
     def reasons(self) -> list[Reason]:
         """Return each thing that blocks this server. `status` has only their sentences."""
         return reasons_of(self, self._store.status(), self.snapshots.status(), self._transport)
+
+    def send_report(self, payload: bytes) -> None:
+        """Send a `Report` to the members that understand it. It is lost if a link is down."""
+        raft, known = self.live_raft(), self._transport.identities()
+        if raft is None:
+            return
+        for server_id in raft.membership.members:
+            if server_id != raft.server_id and server_id in known and known[server_id].level >= Level.V0_3:
+                self._transport.send(server_id, Report(payload))
+        self._transport.flush()
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from txraft import __version__
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -37,7 +38,7 @@ class MemberStatus:
     """
     One server of the membership.
 
-    Only a leader knows the last three facts about its peers. Elsewhere they are None.
+    Only a leader knows `match_index`, `lag` and `silent_s` of its peers. Elsewhere they are None.
 
     :ivar address: where the other servers reach it.
     :ivar role: "voter", "learner", "catching up", or "voter until the change is committed".
@@ -45,6 +46,8 @@ class MemberStatus:
     :ivar match_index: everything up to this index is on that server's disk.
     :ivar lag: how many entries it lacks.
     :ivar silent_s: seconds since it was last heard from.
+    :ivar version: its release of txraft, such as "0.3.0"; empty if this server hasn't met it. Earlier releases don't
+        state their last number, and are "0.1" or "0.2".
     """
 
     server_id: str
@@ -56,6 +59,7 @@ class MemberStatus:
     match_index: int | None
     lag: int | None
     silent_s: float | None
+    version: str = ""
 
 
 @attrs.frozen
@@ -176,6 +180,7 @@ def _role(node: RaftNode, raft: Raft) -> str:
 def _member(node: RaftNode, raft: Raft, transport: ITransport, server_id: str) -> MemberStatus:
     is_own = server_id == raft.server_id
     served = node.addresses if is_own else transport.addresses(server_id)
+    met = transport.identities().get(server_id)
     match_index, lag, silent_s = None, None, None
     if is_own:
         match_index, lag, silent_s = raft.log.durable_index, 0, 0.0
@@ -193,6 +198,7 @@ def _member(node: RaftNode, raft: Raft, transport: ITransport, server_id: str) -
         match_index=match_index,
         lag=lag,
         silent_s=silent_s,
+        version=__version__ if is_own else (met.version or met.level.release) if met else "",
     )
 
 

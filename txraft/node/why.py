@@ -58,8 +58,7 @@ def reasons(
     elif raft.leader_id is None:
         yield Reason("no_leader", _no_leader(raft, transport), is_out=True)
     else:
-        if isinstance(raft.role, Leader | Follower):
-            yield from _voters_down(raft, raft.role.silent_voters, transport)
+        yield from _voters_down(raft, transport)
         if isinstance(raft.role, Leader):
             yield from _leading(node, raft, raft.role, transport)
     for server_id, sentence in late_heartbeats(raft, node.settings, transport).items():
@@ -302,10 +301,15 @@ def count_down(membership: Membership, down: int) -> str:
     return f"{down} of {len({*membership.voters, *membership.outgoing})} voters {'is' if down == 1 else 'are'} down"
 
 
-def _voters_down(raft: Raft, silent: Iterable[str], transport: ITransport) -> Iterator[Reason]:
+def silent_voters(raft: Raft) -> list[str]:
+    """Return the voters that the leader hasn't heard for an election timeout. It tells its followers."""
+    silent = raft.role.silent_voters if isinstance(raft.role, Leader | Follower) else ()
+    return [server_id for server_id in silent if raft.membership.is_voter(server_id)]
+
+
+def _voters_down(raft: Raft, transport: ITransport) -> Iterator[Reason]:
     """Say which voters the leader doesn't hear, and how many more failures the cluster survives."""
-    down = [server_id for server_id in silent if raft.membership.is_voter(server_id)]
-    if down:
+    if down := silent_voters(raft):
         names = ", ".join(
             f"{server_id}{' (this server)' if server_id == raft.server_id else _link(transport, server_id)}"
             for server_id in down

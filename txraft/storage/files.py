@@ -7,6 +7,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -15,6 +16,7 @@ import attrs
 from zope.interface import Interface, implementer
 
 from txraft.errors import NoSpace, StorageError
+from txraft.histogram import Histogram
 
 
 class IFileSystem(Interface):
@@ -294,7 +296,7 @@ class FileSystem:
 
 class Syncs:
     """
-    Makes files durable, and counts how often.
+    Makes files durable, and counts how often and for how long.
 
     With `enabled=False`, every method does nothing. Only syncs go through this class, so `fsync=no` changes nothing
     else.
@@ -304,24 +306,32 @@ class Syncs:
         self.files = files
         self.enabled = enabled
         self.count = 0
+        self.times = Histogram()
 
     def data(self, handle: Any) -> None:
         """Make a file's bytes durable."""
         if self.enabled:
-            self.count += 1
-            self.files.fdatasync(handle)
+            with self._counted():
+                self.files.fdatasync(handle)
 
     def file(self, handle: Any) -> None:
         """Make a new file durable, but not its name."""
         if self.enabled:
-            self.count += 1
-            self.files.fsync(handle)
+            with self._counted():
+                self.files.fsync(handle)
 
     def directory_of(self, path: str) -> None:
         """Make the directory of `path` durable, after a file was created, renamed or removed there."""
         if self.enabled:
-            self.count += 1
-            self.files.fsync_directory(directory_of(path))
+            with self._counted():
+                self.files.fsync_directory(directory_of(path))
+
+    @contextmanager
+    def _counted(self) -> Iterator[None]:
+        self.count += 1
+        began = time.monotonic()
+        yield
+        self.times.add(time.monotonic() - began)
 
 
 def other_format(path: str, found: int, wanted: int) -> StorageError:

@@ -75,6 +75,7 @@ class LogStore:
         self._writer = writer
         self._monotonic = monotonic
         self._syncs = Syncs(files, fsync)
+        self.sync_times = self._syncs.times
         self._state_file = StateFile(files, self._syncs, core_map_file)
         self._new_identity = lambda: Identity(cluster_id, server_id, new_incarnation(), machine)
         self._configured = Identity(cluster_id, server_id, 0, machine)

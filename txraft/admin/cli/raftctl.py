@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from txraft import __version__
 from txraft.admin.cli import backup, certs, dev, membership, offline, recover, status, user
 from txraft.admin.cli import manhole_password as manhole_password
 from txraft.testing import command as simulate
@@ -32,9 +33,10 @@ class Command:
 
 
 COMMANDS = (
+    Command("health", "say whether the cluster is well, and what to do", status.add_health_arguments, status.health),
     Command("status", "show a server's role, term, log and snapshots", status.add_status_arguments, status.status),
     Command("members", "list the leader and the other members", status.add_members_arguments, status.members),
-    Command("why", "health check: list what blocks a server", status.add_why_arguments, status.why),
+    Command("why", "list what blocks a server at this moment", status.add_why_arguments, status.why),
     Command("add", "add servers to the cluster", membership.add_add_arguments, membership.add),
     Command("remove", "remove servers from the cluster", membership.add_remove_arguments, membership.remove),
     Command("replace", "replace servers by new ones", membership.add_replace_arguments, membership.replace),
@@ -58,20 +60,27 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """
     Parse the command line. The result's `run` runs the command.
 
-    :raises SystemExit: the command line is wrong (status 2), or asks for help (status 0).
+    :raises SystemExit: the command line is wrong (status 2, for `health` 3), or asks for help (status 0).
     """
     parser = argparse.ArgumentParser(
         prog="raftctl",
         description="Operate a txraft cluster: check its health, change its members, back it up.",
         epilog="`raftctl COMMAND --help` explains a command. Exit status: 0 success, 1 failure, 2 wrong command line.",
     )
+    parser.add_argument("--version", action="version", version=f"raftctl (txraft) {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     for command in COMMANDS:
         description = f"{command.help[:1].upper()}{command.help[1:]}."
         subparser = commands.add_parser(command.name, help=command.help, description=description)
         command.add_arguments(subparser)
         subparser.set_defaults(run=command.run)
-    return parser.parse_args(arguments)
+    try:
+        return parser.parse_args(arguments)
+    except SystemExit as end:
+        # For a monitor, 2 would mean that the cluster is unavailable.
+        if end.code and [*(sys.argv[1:] if arguments is None else arguments)][:1] == ["health"]:
+            raise SystemExit(status.UNKNOWN) from None
+        raise
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -1,4 +1,4 @@
-"""`raftctl status`, `members` and `why`: look at a running cluster."""
+"""`raftctl health`, `status`, `members` and `why`: look at a running cluster."""
 
 from __future__ import annotations
 
@@ -9,14 +9,28 @@ from twisted.internet.defer import Deferred
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import Answer
+from txraft.admin.client import AdminClient, Answer, ErrorResponse
+from txraft.errors import TxraftError
+
+EXIT_STATUSES = {"healthy": 0, "degraded": 1, "unavailable": 2}
+UNKNOWN = 3
+"""The exit statuses of `raftctl health` are those of monitoring plugins, as for Nagios and Icinga."""
+
+
+def add_health_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl health`."""
+    parser.description = (
+        "Say whether the cluster is healthy, degraded or unavailable, why, and what to do. Any server can tell. Exit "
+        "status: 0 healthy, 1 degraded, 2 unavailable, 3 unknown, such as when no server answers."
+    )
+    connection.add_arguments(parser)
 
 
 def add_status_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `raftctl status`."""
     parser.description = (
-        "Show what one server is doing: its role (leader, follower, candidate), term, log, snapshots, and the members "
-        "as this server knows them. It needn't be the leader."
+        "Show the verdict on the cluster, and what one server is doing: its role (leader, follower, candidate), term, "
+        "log, snapshots, and the members as this server knows them. It needn't be the leader."
     )
     connection.add_arguments(parser)
 
@@ -34,10 +48,34 @@ def add_members_arguments(parser: argparse.ArgumentParser) -> None:
 def add_why_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `raftctl why`."""
     parser.description = (
-        "Health check: list everything that blocks a server, such as a missing leader, a lost majority or a slow "
-        "disk. The exit status is 0 if the server answers, even if it isn't healthy."
+        "List everything that blocks one server at this moment, such as a missing leader or a slow disk. The exit "
+        "status is 0 if the server answers. For a health check, use `raftctl health`."
     )
     connection.add_arguments(parser)
+
+
+def health(options: argparse.Namespace) -> int:
+    """Run `raftctl health`. Return the exit status."""
+    states: list[str] = []
+
+    async def ask(client: AdminClient, screen: Screen) -> int:
+        try:
+            answer = await client.health()
+        except TxraftError as error:
+            is_old = isinstance(error, ErrorResponse) and error.code == "not_found"
+            why_not = f"{client.last_asked} runs a release before 0.3; use `raftctl why`" if is_old else error
+            if not options.json:
+                # A monitor shows the first line of the output.
+                screen.answer({}, [tables.printable(f"Unknown: {why_not}")])
+            if is_old and not options.json:
+                return UNKNOWN
+            raise
+        states.append(answer["verdict"]["state"])
+        screen.answer(answer, tables.verdict(answer["verdict"]))
+        return 0
+
+    connection.run(options, ask)
+    return EXIT_STATUSES.get(states[0], UNKNOWN) if states else UNKNOWN
 
 
 def status(options: argparse.Namespace) -> int:

@@ -61,7 +61,7 @@ def members(found: Sequence[Answer]) -> list[str]:
     """
     if not found:
         return ["This server isn't a member of any cluster."]
-    header = ("server", "role", "link", "clients", "admin", "match index", "lag", "silent s")
+    header = ("server", "role", "link", "clients", "admin", "match index", "lag", "silent s", "version")
     rows = [
         (
             _place(member),
@@ -72,6 +72,7 @@ def members(found: Sequence[Answer]) -> list[str]:
             member["match_index"],
             member["lag"],
             member["silent_s"],
+            member.get("version") or None,
         )
         for member in found
     ]
@@ -87,7 +88,7 @@ def _short(link: str) -> str:
 
 
 def status(found: Answer) -> list[str]:
-    """Return the status of one server, its members table, and its health as from `why`."""
+    """Return the verdict on the cluster, the status of one server, and its members table."""
     storage, snapshots = found["storage"], found["snapshots"]
     transfers = ", ".join(f"{snapshots[name]} {name}" for name in ("sent", "received"))
     segments = f"{storage['segments']} segment{'' if storage['segments'] == 1 else 's'}"
@@ -109,7 +110,20 @@ def status(found: Answer) -> list[str]:
         pairs.append(("snapshot failed", snapshots["taking"]["failure"]))
     if found["failure"]:
         pairs.append(("failure", found["failure"]))
-    return [*facts(pairs), "", *members(found["members"]), "", *why(found["waiting_for"])]
+    # A server of an earlier release has no verdict.
+    health = verdict(found["verdict"]) if "verdict" in found else why(found["waiting_for"])
+    return [*health, "", *facts(pairs), "", *members(found["members"])]
+
+
+def verdict(found: Answer) -> list[str]:
+    """Return the verdict in one line, then what to do, then each further problem."""
+    lines = [found["summary"]]
+    for number, problem in enumerate(found["problems"]):
+        if number:
+            lines.append(f"Also: {problem['sentence']}")
+        if problem["advice"]:
+            lines.append(f"  What to do: {problem['advice']}")
+    return [printable(line) for line in lines]
 
 
 def _newest(snapshots: Answer) -> str | None:

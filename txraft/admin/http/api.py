@@ -27,6 +27,9 @@ from txraft.admin.http.endpoints import (
 from txraft.admin.http.schema import Schema, closed_object, schema_of
 from txraft.admin.operations import MAX_PAGE, Operations
 from txraft.admin.problems import KINDS_BY_CODE
+from txraft.monitoring.health import ClusterHealth
+from txraft.monitoring.monitor import Event, Sample
+from txraft.monitoring.verdict import Verdict
 from txraft.node.membership import Constitution
 from txraft.node.snapshot_transfer import TransferStatus
 from txraft.node.snapshots import HeldSnapshot
@@ -66,6 +69,7 @@ _STATUS = closed_object(
         "members": _MEMBERS,
         "incarnation": {"type": "integer"},
         "uptime_s": {"type": "number"},
+        "verdict": schema_of(Verdict),
         "hand_over_to": {**_TEXT_OR_NONE, "description": "The name of `transfer_to` in release 0.1."},
     }
 )
@@ -112,6 +116,14 @@ SCHEMAS: dict[str, Schema] = {
     "Status": _STATUS,
     "Members": closed_object({"leader_id": _TEXT_OR_NONE, "members": _MEMBERS}),
     "Changed": closed_object({"leader_id": _TEXT_OR_NONE, "members": _MEMBERS, "notes": _TEXTS}),
+    "Health": schema_of(ClusterHealth),
+    "History": closed_object(
+        {
+            "now_s": {"type": "number"},
+            "samples": {"type": "array", "items": schema_of(Sample)},
+            "events": {"type": "array", "items": schema_of(Event)},
+        }
+    ),
     "Why": closed_object({"server_id": _TEXT, "waiting_for": _TEXTS}),
     "Log": closed_object({**_LOG, "entries": {"type": "array", "items": _ENTRY}}),
     "Progress": closed_object(
@@ -211,6 +223,22 @@ _CHANGE = (
 
 ROUTES = (
     Route("GET", "/v1/status", "status", "Show what this server is doing.", "Status", lambda ops, _: ops.status()),
+    Route(
+        "GET",
+        "/v1/health",
+        "health",
+        "Return the verdict on the cluster, and the state of each member. The HTTP status is 200 for every verdict.",
+        "Health",
+        lambda ops, _: ops.cluster_health(),
+    ),
+    Route(
+        "GET",
+        "/v1/history",
+        "history",
+        "Return the cluster's load in the last five minutes, and the last events that this server has noticed.",
+        "History",
+        lambda ops, _: ops.recent(),
+    ),
     Route(
         "GET",
         "/v1/members",

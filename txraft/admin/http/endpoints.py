@@ -98,13 +98,14 @@ class Endpoint:
     One method at one path.
 
     `handle` returns a response, or a Deferred of one. It may raise any exception; `render_problem` turns the exception
-    into a response.
+    into a response. An endpoint that `is_open` answers every client, also one without a token.
     """
 
     method: str
     path: str
     handle: Callable[[Request], AnyResponse | Deferred[Any]]
     render_problem: Callable[[Problem], Response]
+    is_open: bool = False
 
 
 # -- reading requests

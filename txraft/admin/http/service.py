@@ -1,7 +1,7 @@
 """
 The admin HTTP of one server, as a Twisted service.
 
-`AdminService` owns the port. `AdminResource` finds the endpoint for each request and sends its response. `FileSender`
+`HttpService` owns a port. `AdminResource` finds the endpoint for each request and sends its response. `FileSender`
 sends a file piece by piece, as fast as the client reads and `snapshot_bandwidth` allows.
 """
 
@@ -39,6 +39,7 @@ from txraft.admin.http.endpoints import (
 from txraft.admin.http.gate import Gate
 from txraft.admin.http.original import original_endpoints
 from txraft.admin.http.page import page_endpoints
+from txraft.admin.http.probes import probe_endpoints
 from txraft.admin.operations import Operations
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
 from txraft.net.addresses import parse_address
@@ -65,35 +66,20 @@ def host_names(server_id: str, admin_address: str) -> frozenset[str]:
     return frozenset([*hosts, socket.gethostname().lower()])
 
 
-class AdminService(Service):
-    """Serves the admin HTTP of one server on one port."""
+class HttpService(Service):
+    """Serves a resource on one port."""
 
-    def __init__(
-        self,
-        reactor: Any,
-        operations: Operations,
-        gate: Gate,
-        endpoint: IStreamServerEndpoint,
-        admin_address: str,
-        bandwidth: int,
-    ) -> None:
-        """
-        :param admin_address: host:port that other servers name for this one's admin HTTP. Empty: they name none.
-        :param bandwidth: the most bytes per second for each download. 0: no limit.
-        """
+    def __init__(self, reactor: Any, resource: AdminResource, endpoint: IStreamServerEndpoint) -> None:
         self._reactor = reactor
-        self._operations = operations
         self._endpoint = endpoint
-        self._admin_address = admin_address
-        self.resource = AdminResource(operations, gate, reactor, bandwidth)
-        self._connections = Connections(AdminSite(self.resource, reactor), MAX_CONNECTIONS, self.resource.is_serving)
+        self.resource = resource
+        self._connections = Connections(AdminSite(resource, reactor), MAX_CONNECTIONS, resource.is_serving)
         self._port: IListeningPort | None = None
 
     def startService(self) -> None:
-        """Listen on the port, and tell the other servers its address."""
+        """Listen on the port."""
         super().startService()
         self._endpoint.listen(self._connections).addCallback(self._listens)
-        self._operations.node.advertise(admin_address=self._admin_address)
 
     def _listens(self, port: IListeningPort) -> None:
         self._port = port
@@ -111,11 +97,43 @@ class AdminService(Service):
         return gatherResults([closed, answered])
 
 
+class AdminService(HttpService):
+    """Serves the admin HTTP of one server."""
+
+    def __init__(
+        self,
+        reactor: Any,
+        operations: Operations,
+        gate: Gate,
+        endpoint: IStreamServerEndpoint,
+        admin_address: str,
+        bandwidth: int,
+    ) -> None:
+        """
+        :param admin_address: host:port that other servers name for this one's admin HTTP. Empty: they name none.
+        :param bandwidth: the most bytes per second for each download. 0: no limit.
+        """
+        super().__init__(reactor, AdminResource(operations, gate, reactor, bandwidth), endpoint)
+        self._operations = operations
+        self._admin_address = admin_address
+
+    def startService(self) -> None:
+        """Listen on the port, and tell the other servers its address."""
+        super().startService()
+        self._operations.node.advertise(admin_address=self._admin_address)
+
+
+def metrics_service(reactor: Any, operations: Operations, endpoint: IStreamServerEndpoint) -> HttpService:
+    """Return the service of `metrics_port`."""
+    return HttpService(reactor, MetricsResource(operations, reactor), endpoint)
+
+
 def all_endpoints(operations: Operations) -> list[Endpoint]:
     """Return all endpoints of the admin HTTP."""
     return [
         *api_endpoints(operations),
         document_endpoint(),
+        *probe_endpoints(operations),
         *page_endpoints(operations),
         *original_endpoints(operations),
     ]
@@ -125,6 +143,8 @@ class AdminResource(Resource):
     """Answers every request. `pending` are the requests without a response yet, in order of arrival."""
 
     isLeaf = True
+    known_paths = "see / for the web page, and /v1/openapi.json for the API"
+    make_endpoints = staticmethod(all_endpoints)
 
     def __init__(self, operations: Operations, gate: Gate, clock: IReactorTime, bandwidth: int) -> None:
         """:param bandwidth: the most bytes per second for each download. 0: no limit."""
@@ -133,7 +153,7 @@ class AdminResource(Resource):
         self.bandwidth = bandwidth
         self.gate = gate
         self._methods_by_path: dict[bytes, dict[str, Endpoint]] = {}
-        for endpoint in all_endpoints(operations):
+        for endpoint in self.make_endpoints(operations):
             self._methods_by_path.setdefault(endpoint.path.encode(), {})[endpoint.method] = endpoint
         self.pending: dict[Request, None] = {}
         self._when_idle: list[Deferred[None]] = []
@@ -204,11 +224,11 @@ class AdminResource(Resource):
                 waiter.callback(None)
 
     def _handle(self, request: Request) -> AnyResponse | Deferred[Any]:
-        self.gate.check(request)
         methods = self._methods_by_path.get(request.path)
+        self._check(request, is_open=methods is not None and all(each.is_open for each in methods.values()))
         if methods is None:
             path = request.path.decode("latin-1")[:80]
-            raise NotFound(f"unknown path {path!r}; see / for the web page, and /v1/openapi.json for the API")
+            raise NotFound(f"unknown path {path!r}; {self.known_paths}")
         # Twisted leaves out the body of the response to HEAD.
         method = "GET" if request.method == b"HEAD" else request.method.decode("latin-1")
         if method not in methods:
@@ -216,6 +236,10 @@ class AdminResource(Resource):
             used = request.method.decode("latin-1")[:20]
             raise MethodNotAllowed(f"use {' or '.join(methods)} for this path, not {used!r}", allowed)
         return methods[method].handle(request)
+
+    def _check(self, request: Request, is_open: bool) -> None:
+        if not is_open:
+            self.gate.check(request)
 
     def _render_problem(self, error: Exception, request: Request) -> Response:
         problem = problem_of(error)
@@ -225,6 +249,19 @@ class AdminResource(Resource):
         if methods:
             return next(iter(methods.values())).render_problem(problem)
         return (json_problem if request.path.startswith(b"/v1") else text_problem)(problem)
+
+
+class MetricsResource(AdminResource):
+    """Answers probes and requests for metrics, from any client."""
+
+    known_paths = "this port has only /livez, /readyz and /metrics"
+    make_endpoints = staticmethod(probe_endpoints)
+
+    def __init__(self, operations: Operations, clock: IReactorTime) -> None:
+        super().__init__(operations, Gate(frozenset(), operations.is_member, None), clock, bandwidth=0)
+
+    def _check(self, request: Request, is_open: bool) -> None:
+        pass
 
 
 def _client_of(request: Request) -> str:

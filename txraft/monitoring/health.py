@@ -1,0 +1,282 @@
+"""How the cluster is, as one server sees it: the verdict, each server's state, and whether this one is ready."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+import attrs
+
+from txraft.core.membership import Membership
+from txraft.monitoring import reports
+from txraft.monitoring.reports import Absence, Finding, ServerReport
+from txraft.monitoring.verdict import Verdict, judge, leader_in, rough, voters_down
+from txraft.node import MemberStatus, NodeStatus, RaftNode
+from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.why import silent_voters
+
+FRESH_S = 3.0
+"""A peer's report counts for this long. Peers send one each second."""
+
+MANY_LEADERS = 6
+"""So many leaders within a minute are a problem. A rolling restart has fewer."""
+
+_LINKED = ("connected", "this server")
+
+
+@attrs.frozen
+class ServerHealth:
+    """
+    One member of the cluster. A fact is None if neither that server nor the leader has reported it lately.
+
+    :ivar role: "leader", or as in `MemberStatus`.
+    :ivar state: "up"; "warning": a problem is about it; "out": it runs, but can't serve; "down".
+    :ivar why_down: such as "connection refused"; empty unless it is down.
+    :ivar lag: how many of the leader's entries it lacks.
+    """
+
+    server_id: str
+    address: str
+    role: str
+    state: str
+    why_down: str
+    down_s: float | None
+    version: str
+    client_address: str
+    admin_address: str
+    lag: int | None
+    applied_index: int | None
+    snapshot_index: int | None
+    clients: int | None
+    uptime_s: float | None
+
+
+@attrs.frozen
+class ClusterHealth:
+    """The verdict and the members, as the server `server_id` sees them."""
+
+    server_id: str
+    cluster_id: str
+    term: int
+    leader_id: str | None
+    verdict: Verdict
+    servers: tuple[ServerHealth, ...]
+
+
+class Health:
+    """
+    Keeps the reports of one server and its peers. It has no timer: `Monitor` looks regularly, and sends `own`.
+
+    :ivar own: this server's report, as of the last `look`.
+    :ivar leaders: the leader's report then; None if there was none.
+    :ivar load: `writes_per_s` and `latency_s` for this server's report.
+    """
+
+    def __init__(
+        self, node: RaftNode, seconds: Callable[[], float], warnings: Callable[[], Iterable[str]] = tuple
+    ) -> None:
+        """:param warnings: returns sentences about this server that the node doesn't know."""
+        self.node = node
+        self.own = ServerReport()
+        self.leaders: ServerReport | None = None
+        self.load: tuple[float, float | None] = 0.0, None
+        self._seconds = seconds
+        self._warnings = warnings
+        self._began = self._looked = seconds()
+        self._received: dict[str, tuple[float, ServerReport]] = {}
+        self._grace = _Grace()
+        self._down_since: dict[str, float] = {}
+        self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
+        """The last terms with a leader, and when this server noticed each."""
+        self._goal: tuple[int, float] | None = None
+        """An entry that the leader has applied and this server hasn't, and since when that is known."""
+        self._has_caught_up = False
+
+    def receive(self, sender: str, payload: bytes) -> None:
+        """Take a peer's report."""
+        raft, report = self.node.raft, reports.decode(payload)
+        if raft is not None and report is not None and sender in raft.membership.members:
+            self._received[sender] = self._seconds(), report
+
+    def look(self) -> ClusterHealth:
+        """Return how the cluster is now. Cheap. Works in every phase."""
+        status, now = self.node.status(), self._seconds()
+        own_id = status.server_id
+        linked = {member.server_id for member in status.members if member.link == "connected"}
+        self._received = {
+            sender: found for sender, found in self._received.items() if sender in linked and now - found[0] < FRESH_S
+        }
+        known = {sender: report for sender, (_, report) in self._received.items()}
+        self._note_leader(status, known.get(status.leader_id or ""), now)
+        self.own = known[own_id] = self._report(status, now)
+        self._looked = now
+        raft = self.node.raft
+        verdict = judge(own_id, raft.membership if raft else Membership("", ()), known)
+        leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
+        self.leaders = known.get(leader_id or "")
+        servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
+        return ClusterHealth(own_id, status.cluster_id, status.term, leader_id, verdict, servers)
+
+    def ready(self) -> str:
+        """Return why this server can't serve clients; empty if it can."""
+        health = self.look()
+        for problem in health.verdict.problems:
+            is_down = problem.code == "voters_down"
+            if problem.code == "no_majority" or (
+                health.server_id in problem.server_ids and (problem.is_out or is_down)
+            ):
+                return problem.sentence
+        return "" if self._has_caught_up else "This server has yet to catch up with the leader."
+
+    def _note_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
+        if status.leader_id is None:
+            self._goal = None
+            return
+        if not self._elections or self._elections[-1][0] != status.term:
+            self._elections.append((status.term, now))
+        if self._goal is None and leaders is not None and leaders.leader_id == status.leader_id:
+            self._goal = leaders.applied_index, now
+        if self._goal is not None:
+            if status.applied_index >= self._goal[0]:
+                self._goal, self._has_caught_up = None, True
+        elif status.role == "leader" or now - self._elections[-1][1] > FRESH_S:
+            # A leader of an earlier release sends no reports.
+            raft = self.node.raft
+            self._has_caught_up |= raft is not None and raft.log.term(status.applied_index) == status.term
+
+    def _report(self, status: NodeStatus, now: float) -> ServerReport:
+        reasons = [reason for reason in self.node.reasons() if reason.code != "voters_down"]
+        reasons += [Reason("warning", _as_sentence(sentence)) for sentence in self._warnings()]
+        down = self._down(status, now)
+        if status.leader_id is not None:
+            reasons += self._slow_reasons(status, down, now)
+        count_clients = self.node.meters.count_clients
+        return ServerReport(
+            term=status.term,
+            leader_id=status.leader_id,
+            applied_index=status.applied_index,
+            snapshot_index=status.snapshots.index,
+            uptime_s=now - self._began,
+            clients=count_clients() if count_clients else None,
+            findings=self._grace.lasting(reasons, now - self._looked),
+            down=down,
+            lags={member.server_id: member.lag for member in status.members if member.lag is not None},
+            writes_per_s=self.load[0],
+            latency_s=self.load[1],
+        )
+
+    def _down(self, status: NodeStatus, now: float) -> dict[str, Absence]:
+        raft = self.node.live_raft()
+        if raft is None:
+            return {}
+        # A new leader needs an election timeout to notice who is silent. Until then, only the links tell.
+        notice_s = 2 * self.node.settings.max_election_timeout / 1000
+        by_link = status.leader_id is None or now - self._elections[-1][1] < notice_s
+        silent = silent_voters(raft) if status.leader_id is not None else ()
+        down = {
+            member.server_id: member
+            for member in status.members
+            if raft.membership.is_voter(member.server_id)
+            and (member.server_id in silent or (by_link and member.link not in _LINKED))
+        }
+        self._down_since = {server_id: self._down_since.get(server_id, now) for server_id in down}
+        return {
+            server_id: Absence(_why_down(member.link), now - self._down_since[server_id])
+            for server_id, member in down.items()
+        }
+
+    def _slow_reasons(self, status: NodeStatus, down: Mapping[str, Absence], now: float) -> Iterator[Reason]:
+        """Yield what blocks nothing now, but shows over time."""
+        for member in status.members:
+            if member.link in _LINKED or member.server_id in down:
+                continue
+            server_id, why = member.server_id, _why_down(member.link)
+            if member.role.startswith("voter"):
+                sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
+                yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S)
+            elif member.role == "learner" and status.role == "leader":
+                sentence = f"The learner {server_id} is down ({why})."
+                yield Reason("learner_down", sentence, server_id, is_out=True, grace_s=1.0)
+        if self._goal is not None and now - self._goal[1] >= USUAL_WAIT_S:
+            yield Reason("lagging", f"This server is {rough(now - self._goal[1])} behind the leader.")
+        if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:
+            yield Reason("leader_changes", f"There were at least {MANY_LEADERS} elections in the last minute.")
+
+    def _server(
+        self,
+        member: MemberStatus,
+        leader_id: str | None,
+        verdict: Verdict,
+        down: Mapping[str, Absence],
+        known: Mapping[str, ServerReport],
+    ) -> ServerHealth:
+        server_id = member.server_id
+        absence, report = down.get(server_id), known.get(server_id)
+        about = [each for each in verdict.problems if server_id in each.server_ids and each.code != "no_leader"]
+        # Only the leader watches learners.
+        is_absent = not member.role.startswith("voter") and member.link not in _LINKED
+        if absence is not None or is_absent:
+            state = "down"
+        else:
+            state = "out" if any(problem.is_out for problem in about) else "warning" if about else "up"
+        return ServerHealth(
+            server_id=server_id,
+            address=member.address,
+            role="leader" if server_id == leader_id else member.role,
+            state=state,
+            why_down=absence.why if absence else _why_down(member.link) if is_absent else "",
+            down_s=absence.for_s if absence else None,
+            version=member.version,
+            client_address=member.client_address,
+            admin_address=member.admin_address,
+            lag=self.leaders.lags.get(server_id) if self.leaders else None,
+            applied_index=report.applied_index if report else None,
+            snapshot_index=report.snapshot_index if report else None,
+            clients=report.clients if report else None,
+            uptime_s=report.uptime_s if report else None,
+        )
+
+
+class _Grace:
+    """
+    Finds the reasons that have lasted for their `grace_s`.
+
+    Time with a reason counts for it, and time without counts against it. So a slow disk is found although it finishes
+    each write, and a busy server isn't blamed for a few waits.
+    """
+
+    def __init__(self) -> None:
+        self._lasted_s: dict[tuple[str, str], float] = {}
+        self._counting: dict[tuple[str, str], Reason] = {}
+
+    def lasting(self, reasons: Iterable[Reason], passed_s: float) -> tuple[Finding, ...]:
+        """Return what counts of the reasons that are there now, `passed_s` after the last call."""
+        reasons = list(reasons)
+        at_once = [reason for reason in reasons if not reason.grace_s]
+        waiting = {(reason.code, reason.server_id): reason for reason in reasons if reason.grace_s}
+        # What happened during a pause of this process is unknown.
+        passed_s = min(passed_s, 1.0)
+        for key in [key for key in self._lasted_s if key not in waiting]:
+            self._lasted_s[key] -= passed_s
+            if self._lasted_s[key] <= 0:
+                del self._lasted_s[key]
+                self._counting.pop(key, None)
+        for key, reason in waiting.items():
+            self._lasted_s[key] = min(self._lasted_s.get(key, 0.0) + passed_s, reason.grace_s)
+            if key in self._counting or self._lasted_s[key] >= reason.grace_s:
+                self._counting[key] = reason
+        worse = {(reason.code, reason.server_id) for reason in at_once}
+        counted = [*at_once, *(reason for key, reason in self._counting.items() if key not in worse)]
+        return tuple(Finding(reason.code, reason.sentence, reason.server_id, reason.is_out) for reason in counted)
+
+
+def _why_down(link: str) -> str:
+    """Return the state of a link in few words: "cannot connect: Connection refused" becomes "connection refused"."""
+    if link in _LINKED:
+        return "no answer to the leader"
+    why = link.removeprefix("cannot connect: ").rstrip(".")
+    return why[0].lower() + why[1:] if why[1:2].islower() else why
+
+
+def _as_sentence(text: str) -> str:
+    return text[:1].upper() + text[1:].rstrip(".") + "."

@@ -1,0 +1,202 @@
+"""The service that watches a server: it sends reports, logs changes of the verdict, and remembers the last minutes."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+
+import attrs
+from twisted.application.service import Service
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger, LogLevel
+
+from txraft.monitoring import reports
+from txraft.monitoring.health import ClusterHealth, Health
+from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE
+
+LOOK_S = 0.25
+SAMPLE_S = 1.0
+KEPT_SAMPLES = 300
+KEPT_EVENTS = 100
+
+SETTLE_S = 0.5
+"""A verdict is logged when the last one has been outdated for this long. An election is usually over sooner."""
+
+START_S = 5.0
+"""After its start, a server has this long to find its peers before it logs a bad verdict."""
+
+
+@attrs.frozen
+class Sample:
+    """
+    One second of the cluster, as the leader reported it. Without a report, the values are None.
+
+    :ivar time_s: seconds since 1970.
+    :ivar latency_s: the mean time of the writes; None if there were none.
+    :ivar lag: how many entries the slowest member lacked.
+    """
+
+    time_s: float
+    writes_per_s: float | None
+    latency_s: float | None
+    lag: int | None
+
+
+@attrs.frozen
+class Event:
+    """
+    Something that this server has noticed.
+
+    :ivar time_s: seconds since 1970.
+    :ivar kind: "election", "members", "snapshot", "start", or the state of a new verdict.
+    """
+
+    time_s: float
+    kind: str
+    sentence: str
+
+
+@attrs.define
+class History:
+    """The last samples and events since this server started, the oldest first."""
+
+    samples: deque[Sample] = attrs.field(factory=lambda: deque(maxlen=KEPT_SAMPLES))
+    events: deque[Event] = attrs.field(factory=lambda: deque(maxlen=KEPT_EVENTS))
+
+
+class Monitor(Service):
+    """Looks at the cluster's health four times a second, and fills `history`."""
+
+    _log = Logger()
+
+    def __init__(
+        self, health: Health, history: History, clock: IReactorTime, wall_s: Callable[[], float] = time.time
+    ) -> None:
+        self._health = health
+        self._history = history
+        self._clock = clock
+        self._wall_s = wall_s
+        self._loop = LoopingCall(self._look_safely)
+        self._loop.clock = clock
+        self._last: ClusterHealth | None = None
+        self._announced_term = 0
+        self._sent: object = None
+        self._logged: object = None
+        self._outdated_since: float | None = None
+        self._has_failed = False
+
+    def startService(self) -> None:
+        """Take reports of peers, and begin to look."""
+        super().startService()
+        self._health.node.on_report = self._health.receive
+        self._began = self._clock.seconds()
+        self._sampled = self._began, 0, 0.0
+        self._note("start", f"{self._health.node.settings.server_id} started.")
+        self._loop.start(LOOK_S, now=False)
+
+    def stopService(self) -> None:
+        """Stop looking."""
+        super().stopService()
+        if self._loop.running:
+            self._loop.stop()
+
+    def _look_safely(self) -> None:
+        try:
+            self._look()
+        except Exception:
+            # A program's own check may raise. The loop would end, and with it all reports.
+            if not self._has_failed:
+                self._log.failure("cannot look at the cluster's health")
+            self._has_failed = True
+        else:
+            self._has_failed = False
+
+    def _look(self) -> None:
+        now = self._clock.seconds()
+        is_due = now - self._sampled[0] >= SAMPLE_S - LOOK_S / 2
+        if is_due:
+            self._measure_load(now)
+        health = self._health.look()
+        self._send(health, is_due)
+        if is_due:
+            self._sample()
+        for kind, sentence in self._changes(health):
+            self._note(kind, sentence)
+        self._log_verdict(health, now)
+        self._last = health
+
+    def _measure_load(self, now: float) -> None:
+        applied = self._health.node.meters.applied
+        then, count, sum_s = self._sampled
+        self._sampled = now, applied.count, applied.sum_s
+        writes = applied.count - count
+        self._health.load = writes / (now - then), (applied.sum_s - sum_s) / writes if writes else None
+
+    def _send(self, health: ClusterHealth, is_due: bool) -> None:
+        """Send this server's report each second, and at once if it has news."""
+        own = self._health.own
+        news = own.term, own.leader_id, [*own.down], [finding.code for finding in own.findings]
+        if is_due or news != self._sent:
+            self._sent = news
+            self._health.node.send_report(reports.encode(own))
+
+    def _sample(self) -> None:
+        report, now = self._health.leaders, self._wall_s()
+        if report is None:
+            self._history.samples.append(Sample(now, None, None, None))
+        else:
+            lag = max(report.lags.values(), default=0)
+            self._history.samples.append(Sample(now, report.writes_per_s, report.latency_s, lag))
+
+    def _note(self, kind: str, sentence: str) -> None:
+        self._history.events.append(Event(self._wall_s(), kind, sentence))
+
+    def _changes(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
+        """Yield the kind and the sentence of each event since the last look."""
+        own = self._health.own
+        if own.leader_id is not None and own.term > self._announced_term:
+            self._announced_term = own.term
+            yield "election", f"{own.leader_id} is the leader of term {own.term}."
+        if self._last is None or not self._last.servers:
+            return
+        before = {server.server_id: server for server in self._last.servers}
+        for server in health.servers:
+            old, role = before.pop(server.server_id, None), _place(server.role)
+            if old is None or _place(old.role) != role:
+                yield "members", f"{server.server_id} is {role if role == 'catching up' else f'now a {role}'}."
+            elif old.address != server.address:
+                yield "members", f"{server.server_id} has moved to {server.address}."
+            elif old.snapshot_index is not None and (server.snapshot_index or 0) > old.snapshot_index:
+                yield "snapshot", f"{server.server_id} has a new snapshot, up to entry {server.snapshot_index:,}."
+        for server_id in before:
+            yield "members", f"{server_id} was removed."
+
+    def _log_verdict(self, health: ClusterHealth, now: float) -> None:
+        verdict = health.verdict
+        gist = verdict.state, {(problem.code, problem.server_ids) for problem in verdict.problems}
+        if gist == self._logged:
+            self._outdated_since = None
+            return
+        if self._outdated_since is None:
+            self._outdated_since = now
+        is_first = self._logged is None
+        is_starting = is_first and verdict.state != HEALTHY and now - self._began < START_S
+        if is_starting or now - self._outdated_since < SETTLE_S - LOOK_S / 2:
+            return
+        self._logged, self._outdated_since = gist, None
+        if is_first and verdict.state == HEALTHY:
+            level = LogLevel.info
+        else:
+            # A server that waits to be added, or was removed, is no outage.
+            is_outage = verdict.state == UNAVAILABLE and verdict.failures_survived is not None
+            level = LogLevel.error if is_outage else LogLevel.warn
+        text = " ".join([verdict.summary, *(problem.sentence for problem in verdict.problems[1:])])
+        codes = [problem.code for problem in verdict.problems]
+        self._log.emit(level, "{text}", text=text, verdict=verdict.state, problems=codes)
+        self._note(verdict.state, text)
+
+
+def _place(role: str) -> str:
+    return "voter" if role == "leader" or role.startswith("voter") else role

@@ -1,0 +1,182 @@
+"""
+The one verdict on a cluster: healthy, degraded or unavailable. It is a pure function of the servers' reports.
+
+- Unavailable: as far as this server can tell, the cluster takes no writes.
+- Degraded: the cluster works, but something is wrong on at least one server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import attrs
+
+from txraft.core.membership import Membership
+from txraft.monitoring.reports import Absence, Finding, ServerReport
+from txraft.node.why import count_down, outlook, spare_voters
+
+HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
+
+_ONLY_OWN = {"no_leader", "not_a_member"}
+"""A peer's finding with these codes says nothing about the cluster. If it matters, the peer counts as down."""
+
+_FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down"}
+"""These findings about a server are left out while the server is down."""
+
+_ADVICE = {
+    "disk_full": "Free some space on that disk, or enlarge it. The server then goes on by itself.",
+    "slow_disk": "Look for what else uses that disk, and for its errors in the system's log.",
+    "snapshot_failed": "Correct the cause. The server tries again by itself.",
+    "snapshot_not_received": "Correct the cause. The leader tries again by itself.",
+    "log_full": "Find out why snapshots are slow or fail, or raise snapshot_log_limit.",
+    "slow_machine": "Look for slow commands, and for what else uses that server's processor.",
+    "lagging": "Look at the disk, the processor and the network of that server.",
+    "link_down": "Check the network and the firewall between these servers.",
+    "learner_down": "Start it again, or take it out with `raftctl remove`.",
+    "leader_changes": "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf.",
+}
+"""What to do, for the codes whose sentences don't say so."""
+
+
+@attrs.frozen
+class Problem:
+    """
+    One reason of a verdict.
+
+    :ivar code: its kind, see `Reason`.
+    :ivar sentence: what is wrong. It names the server, unless all servers say the same.
+    :ivar advice: what to do; empty if the sentence says it, or if there is nothing to do.
+    :ivar server_ids: the servers that it is about.
+    :ivar is_out: these servers can't serve.
+    """
+
+    code: str
+    sentence: str
+    advice: str
+    server_ids: tuple[str, ...]
+    is_out: bool
+
+
+@attrs.frozen
+class Verdict:
+    """
+    How a cluster is.
+
+    :ivar state: "healthy", "degraded" or "unavailable".
+    :ivar summary: one line with the state, the worst problem and the outlook.
+    :ivar outlook: a sentence about `failures_survived`; empty if the cluster is unavailable for another reason.
+    :ivar failures_survived: how many more voters may fail. It is negative if the majority is lost, and None if this
+        server isn't a member.
+    :ivar problems: the worst first; empty if the cluster is healthy.
+    """
+
+    state: str
+    summary: str
+    outlook: str
+    failures_survived: int | None
+    problems: tuple[Problem, ...]
+
+
+def leader_in(own_id: str, reports: Mapping[str, ServerReport]) -> str | None:
+    """Return the leader that this server knows, else one that a peer knows in the same term or a later one."""
+    own = reports[own_id]
+    others = (report.leader_id for report in reports.values() if report.term >= own.term)
+    return own.leader_id or next(filter(None, others), None)
+
+
+def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, Absence]:
+    """Return the voters that are down, as the leader sees it, or else the server that knows best."""
+    leader_id = leader_in(own_id, reports)
+    witnesses = [reports[server_id] for server_id in (leader_id, own_id, *reports) if server_id in reports]
+    witness = next(report for report in witnesses if report.leader_id == leader_id)
+    # The witness may have restarted since.
+    return {
+        server_id: Absence(absence.why, max(each.down.get(server_id, absence).for_s for each in reports.values()))
+        for server_id, absence in sorted(witness.down.items())
+    }
+
+
+def judge(own_id: str, membership: Membership, reports: Mapping[str, ServerReport]) -> Verdict:
+    """Return the verdict. `reports` has this server's, and the fresh ones of other members, by server id."""
+    if own_id not in membership.members:
+        alone = tuple(_problems(own_id, {own_id: reports[own_id]}, {}))
+        return _verdict(UNAVAILABLE, alone, "", None)
+    leader_id, down = leader_in(own_id, reports), voters_down(own_id, reports)
+    problems = list(_problems(own_id, reports, down))
+    out = {server_id for problem in problems if problem.is_out for server_id in problem.server_ids}
+    has_majority = spare_voters(membership, down) >= 0
+    if leader_id is None:
+        # This server isn't to blame for that.
+        out = {each for problem in problems if problem.code != "no_leader" for each in problem.server_ids} & out
+    if not has_majority:
+        problems = [problem for problem in problems if problem.code != "no_leader"]
+    if down:
+        problems.insert(0, _down(membership, down))
+    spare = spare_voters(membership, {*down, *out})
+    if not has_majority:
+        return _verdict(UNAVAILABLE, tuple(problems), outlook(spare), spare)
+    # The cause of an outage comes first, and then a difference between replicas, because it can't heal by itself.
+    cause = leader_id or own_id
+    problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != "diverged"))
+    if leader_id is None or leader_id in out or spare < 0:
+        return _verdict(UNAVAILABLE, tuple(problems), "", spare)
+    if problems:
+        return _verdict(DEGRADED, tuple(problems), outlook(spare), spare)
+    return _healthy(len(membership.voters), spare)
+
+
+def _healthy(voters: int, spare: int) -> Verdict:
+    up = {1: "the only voter is up", 2: "both voters are up"}.get(voters, f"all {voters} voters are up")
+    future = outlook(spare) if spare else "The cluster survives no failure; that takes three voters."
+    return Verdict(HEALTHY, f"Healthy: {up}. {future}", future, spare, ())
+
+
+def _verdict(state: str, problems: tuple[Problem, ...], future: str, spare: int | None) -> Verdict:
+    worst = problems[0].sentence if problems else "There is no leader."
+    return Verdict(state, f"{state.capitalize()}: {worst} {future}".rstrip(), future, spare, problems)
+
+
+def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
+    details = "; ".join(f"{server_id}, {each.why}, for {rough(each.for_s)}" for server_id, each in down.items())
+    missing = -spare_voters(membership, down)
+    if missing > 0:
+        advice = (
+            f"Start {'it' if len(down) == 1 else f'at least {missing} of them'} again, or repair the network. If a "
+            "majority is lost for good, see `raftctl recover --help`."
+        )
+    elif len(down) == 1:
+        advice = (
+            f"Start it again, or repair its network. If it is lost for good, run `raftctl replace {next(iter(down))} "
+            "NEW`."
+        )
+    else:
+        advice = "Start them again, or repair their network. If one is lost for good, use `raftctl replace`."
+    code = "no_majority" if missing > 0 else "voters_down"
+    return Problem(code, f"{count_down(membership, len(down))} ({details}).", advice, tuple(down), is_out=False)
+
+
+def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:
+    """Yield the findings of all servers, those that stop a server first. What several servers say comes once."""
+    said: dict[Finding, list[str]] = {}
+    for sender, report in sorted(reports.items()):
+        for finding in report.findings:
+            is_known = finding.code in _FOLLOW_FROM_DOWN and finding.server_id in down
+            if not is_known and (sender == own_id or finding.code not in _ONLY_OWN):
+                said.setdefault(finding, []).append(sender)
+    # A server's own word about itself is more exact than the leader's.
+    own_word = {(each.code, sender) for each, senders in said.items() if not each.server_id for sender in senders}
+    for finding, senders in sorted(said.items(), key=lambda item: not item[0].is_out):
+        if (finding.code, finding.server_id) in own_word:
+            continue
+        is_clear = bool(finding.server_id) or len(senders) == len(reports)
+        sentence = finding.sentence if is_clear else f"On {', '.join(senders)}: {finding.sentence}"
+        about = (finding.server_id,) if finding.server_id else tuple(senders)
+        yield Problem(finding.code, sentence, _ADVICE.get(finding.code, ""), about, finding.is_out)
+
+
+def rough(seconds: float) -> str:
+    """Return a duration in its largest unit: "6 min"."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{int(seconds // length)} {unit}"
+    return f"{int(seconds)} s"
