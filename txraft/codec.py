@@ -137,6 +137,7 @@ def _parse(message_class: type[_T], payload: Payload) -> _T:
 
 
 _KINDS: dict[int, EntryKind] = {kind.value: kind for kind in EntryKind}
+_PROPOSED_KINDS = (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.CHECK)
 
 
 def encode_run(run: EntryRun) -> bytes:
@@ -265,7 +266,7 @@ def _encode_propose(message: Propose) -> raft_pb2.Propose:
 
 def _decode_propose(parsed: raft_pb2.Propose) -> Propose:
     runs = [(int(run.kind), list(run.data)) for run in parsed.runs]
-    if not parsed.id or any(kind not in (EntryKind.COMMAND, EntryKind.SESSION) or not data for kind, data in runs):
+    if not parsed.id or any(kind not in _PROPOSED_KINDS or not data for kind, data in runs):
         raise ProtocolError(f"invalid Propose: id {parsed.id}, runs of kind {[kind for kind, _ in runs]}")
     return Propose(parsed.term, parsed.stream, parsed.id, [(EntryKind(kind), data) for kind, data in runs])
 

@@ -13,6 +13,7 @@ class EntryKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NOOP: _ClassVar[EntryKind]
     CONFIGURATION: _ClassVar[EntryKind]
     SESSION: _ClassVar[EntryKind]
+    CHECK: _ClassVar[EntryKind]
 
 class ConnectionRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -39,6 +40,7 @@ COMMAND: EntryKind
 NOOP: EntryKind
 CONFIGURATION: EntryKind
 SESSION: EntryKind
+CHECK: EntryKind
 MESSAGES: ConnectionRole
 SNAPSHOT: ConnectionRole
 UNKNOWN: RefusalReason

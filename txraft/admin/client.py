@@ -220,6 +220,30 @@ class AdminClient:
         """Make another voter the leader. Fires with the members once it leads."""
         return Deferred.fromCoroutine(self._at_leader("/v1/transfer", {"server": server_id}))
 
+    # -- replicas
+
+    def check(self) -> Deferred[Answer]:
+        """Compare the replicas now. See `Operations.check` for the answer."""
+        return Deferred.fromCoroutine(self._at_leader("/v1/check", {}))
+
+    def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[None]:
+        """Rebuild servers, see `Replicas.rebuild`. Fires when all are rebuilt, except those that are down."""
+        return Deferred.fromCoroutine(self._rebuild({"server": server_id, "keep": keep, "force": force}))
+
+    async def _rebuild(self, body: Answer) -> None:
+        index = (await self._at_leader("/v1/rebuild", body))["index"]
+        said = ""
+        while True:
+            status = await self._anywhere("/v1/status")
+            up = [each["server_id"] for each in status["members"] if each["link"] in ("connected", "this server")]
+            awaited = ", ".join(each for each in status["comparison"]["rebuilding"] if each in up)
+            if not awaited and status["applied_index"] >= index:
+                return
+            if awaited and awaited != said:
+                self._note(f"Waiting for the rebuild of {awaited}. If that lasts, ask `raftctl why` there.")
+                said = awaited
+            await deferLater(self._asker.clock, PAUSE_S)
+
     # -- users
 
     def users(self) -> Deferred[Answer]:

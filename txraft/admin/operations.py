@@ -26,6 +26,7 @@ from txraft.monitoring.metrics import Metrics
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
+from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.membership import ChangePlan, Constitution, already_so
 from txraft.node.snapshots import HeldSnapshot
 from txraft.passwords import PasswordHash, check_user
@@ -227,6 +228,18 @@ class Operations:
         """
         before = self.node.status().snapshots.taking.taken
         return self.node.take_snapshot().addCallbacks(self._snapshot, _no_snapshot, (before,))
+
+    def check(self) -> Deferred[Answer]:
+        """
+        Compare the replicas now. Fires with the `comparison` as in `status`, and `alarms`, a sentence for each
+        difference. Fails like `Replicas.check`.
+        """
+        return self.node.replicas.check().addCallback(_compared)
+
+    def rebuild(self, server: str, keep: bool = False, force: bool = False) -> Deferred[Answer]:
+        """Begin a rebuild. Fires with the `index` of its entry. See `Replicas.rebuild`; `status` shows the progress."""
+        begun = maybeDeferred(self.server_id, server).addCallback(self.node.replicas.rebuild, keep, force)
+        return begun.addCallback(lambda index: {"index": index})
 
     def read_index(self) -> Deferred[Answer]:
         """
@@ -445,6 +458,10 @@ class Operations:
 
     def _with_our_port(self, text: str) -> str:
         return format_address(*parse_address(text, parse_address(self.node.settings.server_id, None)[1]))
+
+
+def _compared(comparison: ComparisonStatus) -> Answer:
+    return {"comparison": attrs.asdict(comparison), "alarms": alarm_of(comparison)}
 
 
 def _no_snapshot(failure: Failure) -> NoReturn:

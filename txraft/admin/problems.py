@@ -105,6 +105,7 @@ NO_LEADER = "Nothing was done. Ask another server, or try again soon. If no serv
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.
     errors.NotLeader: Kind("not_leader", 421, "NOT_LEADER", "Nothing was done. Ask the leader.", ("leader_id",)),
+    errors.Quarantined: Kind("quarantined", 503, "NOT_LEADER", "Nothing was done. Ask another server."),
     errors.CheckRefused: Kind("check_refused", 409, "ERROR", _NOTHING_DONE),
     errors.UserRefused: Kind("user_refused", 409, "ERROR", _NOTHING_DONE),
     errors.ChangeUnderWay: Kind("change_under_way", 409, "LIMIT", "Nothing was done. Try again soon."),
@@ -225,7 +226,7 @@ def problem_of(error: BaseException) -> Problem:
     is_ours = isinstance(error, TxraftError)
     message = str(error) if is_ours and str(error) else type(error).__name__
     facts: dict[str, object] = {name: getattr(error, name) for name in kind.facts}
-    if isinstance(error, errors.NotLeader):
+    if kind is KINDS[errors.NotLeader] and isinstance(error, errors.NotLeader):
         facts["leader_admin_address"] = error.admin_address or None
         if error.leader_id is None:
             kind = attrs.evolve(kind, advice=NO_LEADER)

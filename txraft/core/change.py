@@ -416,7 +416,7 @@ class Reconfiguration:
         self._full_ticks = 0 if self._raft.has_room else self._full_ticks + 1
         if self._full_ticks >= NO_ROOM_TIMEOUTS * self._raft.settings.max_election_ticks:
             self._full_ticks = 0
-            self._transfer_for_room(progress)
+            self.transfer_for_room(progress)
 
     def advance(self, leader: Leader) -> None:
         """Begin the next step of a change, if the one before is committed."""
@@ -512,7 +512,7 @@ class Reconfiguration:
             self._is_timeout_now_sent = True
             raft.send(server_id, TimeoutNow(raft.term))
 
-    def _transfer_for_room(self, progress: dict[str, Progress]) -> None:
+    def transfer_for_room(self, progress: dict[str, Progress]) -> None:
         """Transfer the leadership to a server with room for commands, because this one has none."""
         election_ticks = self._raft.settings.max_election_ticks
         able = {

@@ -37,6 +37,7 @@ class EntryKind(IntEnum):
     NOOP = 1
     CONFIGURATION = 2
     SESSION = 3
+    CHECK = 4
 
 
 class EntryRun:

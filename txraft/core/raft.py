@@ -516,6 +516,12 @@ class Raft:
         assert self.applied_index <= index <= self.commit_index, (self.applied_index, index, self.commit_index)
         self.applied_index = index
 
+    def rewind(self, index: int) -> None:
+        """Note that the state machine was rebuilt from a snapshot that ends at `index`. The log stays as it is."""
+        assert self.log.base_index <= index <= min(self.commit_index, self.log.durable_index), index
+        self.applied_index = index
+        self.has_news = True
+
     def ready(self) -> Ready:
         """Return what to do now. Each message and each read is returned only once."""
         role = self.role

@@ -454,7 +454,7 @@ class Forwarder:
             may_only_listen = raft.is_outsider(sender) and sender in leader.reconfiguration.uninformed
             if raft.term != message.term or sender not in leader.progress or may_only_listen:
                 raise node.not_leader(raft)
-            node.reserve(sum(sizes), 0, len(sizes), forward=False)
+            node.reserve(sum(sizes), 0, len(sizes), forward=False, needs_state=False)
         except Refusal as refusal:
             self._refuse(refusal, sender, message)
             return

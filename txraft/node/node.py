@@ -30,7 +30,7 @@ from txraft.core.cluster_id import has_epoch, may_be_one
 from txraft.core.errors import InvalidMessage, UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, Log
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun, Log
 from txraft.core.membership import Contact, Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, RaftSettings
@@ -71,6 +71,7 @@ from txraft.node.meters import Meters
 from txraft.node.peer_disks import PeerDisks
 from txraft.node.pending import Proposals, Reads
 from txraft.node.reason import Check, Reason
+from txraft.node.replicas import Replicas
 from txraft.node.session import Session, has_expired
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots import SnapshotKeeper
@@ -161,9 +162,10 @@ class RaftNode(Service):
         self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
         self._state = state = State(machine, self.sessions)
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
-        self._applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000)
+        self._applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
         self.snapshots = SnapshotKeeper(self, state, log_store, transport, clock, forker, settings.for_taking())
+        self.replicas = Replicas(self, state, log_store.snapshots, transport, clock, forker)
         self.upgrades = Upgrades(self, transport)
         self._is_flush_armed = False
         self._tick_call: IDelayedCall | None = None
@@ -267,6 +269,14 @@ class RaftNode(Service):
             outcome.addErrback(self._repeat, entries, self.forward_deadline())
         return outcome
 
+    def propose_check_entry(self, entry: bytes, forward: bool) -> Deferred[Any]:
+        """Replicate an entry of the kind CHECK, also on a quarantined server. Fires with its index."""
+        try:
+            self.reserve(len(entry), 0, 1, forward, needs_state=False)
+        except Refusal as refusal:
+            return fail(refusal)
+        return self._proposals.gather(entry, EntryKind.CHECK, forward)
+
     def _repeat(self, failure: Failure, entries: list[bytes], deadline: float) -> Failure | Deferred[Any]:
         """Propose entries of a session again if their outcome is unknown. They have no effect twice."""
         if not isinstance(failure.value, OutcomeUnknown):
@@ -291,14 +301,17 @@ class RaftNode(Service):
         """When to give up a request that begins now, if another server leads."""
         return self._clock.seconds() + self.settings.forward_timeout / 1000
 
-    def reserve(self, size: int, longest: int, count: int, forward: bool) -> None:
+    def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
         """
         Make room for `count` commands of `size` bytes in all, and arm the flush that appends or forwards them.
 
         :param longest: the bytes of the longest command.
+        :param needs_state: whether the results come from this server's state, which a quarantine forbids.
         :raises Refusal: the commands can't be taken; nothing was done.
         """
         raft = self._running_raft(longest)
+        if self.replicas.is_quarantined and needs_state:
+            raise self.replicas.refusal(raft)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
@@ -408,6 +421,8 @@ class RaftNode(Service):
         limit = self.settings.max_pending_reads
         try:
             raft = self._running_raft(max(map(len, requests), default=0))
+            if self.replicas.is_quarantined:
+                raise self.replicas.refusal(raft)
             if not forward or raft.is_outside:
                 self.leadership()
             if self._reads.count and self._reads.count + len(requests) > limit:
@@ -417,6 +432,11 @@ class RaftNode(Service):
             return fail(refusal)
         self.arm_flush()
         return self._reads.add(requests, is_many, forward)
+
+    def end_reads(self, refusal: Refusal) -> None:
+        """Fail all reads and watches, because this server's state must not answer them."""
+        self._reads.refuse_all(refusal)
+        self.watches.end(refusal)
 
     def _request_reads(self, raft: Raft) -> None:
         """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that one."""
@@ -617,8 +637,8 @@ class RaftNode(Service):
         self._proposals.refuse_gathered(stopped)
         self._forwarder.end(why, stopped)
         self._proposals.end(why, kept_index=0)
-        self._reads.refuse_all(stopped)
-        self.watches.end(stopped)
+        self.end_reads(stopped)
+        self.replicas.end(stopped)
         self._changes.end(why, stopped)
 
     def _close(self) -> Deferred[None]:
@@ -694,6 +714,7 @@ class RaftNode(Service):
                 self._set_time(raft)
                 raft.tick()
                 check_timer(raft, self._state)
+                self.replicas.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.
@@ -771,7 +792,9 @@ class RaftNode(Service):
         self._disk_room.note(raft)
         self.snapshots.carry_out(raft, ready.snapshots)
         raft.set_room(
-            for_commands=not (self.snapshots.limit.is_reached or self._disk_room.problem),
+            for_commands=not (
+                self.snapshots.limit.is_reached or self._disk_room.problem or self.replicas.is_quarantined
+            ),
             for_entries=not self.snapshots.limit.is_held,
         )
         if raft.has_news:
@@ -802,6 +825,12 @@ class RaftNode(Service):
         self._reads.answer(raft.applied_index, self.query, lambda: self._clock.seconds() >= deadline)
         if self._can_apply(raft):
             self.arm_flush()
+
+    def _applied(self, raft: Raft, run: EntryRun) -> None:
+        if run.kind is EntryKind.CHECK:
+            self.replicas.applied(raft, run)
+        elif self.replicas.is_quarantined:
+            self._proposals.end("the state of this server differs from the others'", kept_index=0)
 
     def _can_apply(self, raft: Raft) -> bool:
         """Whether there is an entry to apply, or a read to answer."""

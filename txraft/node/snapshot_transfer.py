@@ -258,6 +258,7 @@ class SnapshotReceiver:
 
     :ivar received_count: how many snapshots have arrived whole.
     :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
+    :ivar is_wanted: whether to receive a snapshot although this server has its entries. See `txraft.node.rebuilding`.
     """
 
     def __init__(
@@ -276,6 +277,7 @@ class SnapshotReceiver:
         :param fail_with: see `RaftNode.fail_with`.
         """
         self.received_count = 0
+        self.is_wanted: Callable[[Snapshot], bool] = lambda offer: False
         self.failure = ""
         self._store = store
         self._state = state
@@ -316,7 +318,7 @@ class SnapshotReceiver:
             raise ProtocolError("a snapshot of another history") from error
         # Entries that are only in memory don't count: they may stay unwritten until a newer snapshot comes. See
         # `LogLimit`.
-        if offer.meta.last_index <= min(raft.commit_index, raft.log.durable_index):
+        if offer.meta.last_index <= min(raft.commit_index, raft.log.durable_index) and not self.is_wanted(offer):
             return succeed(NotNeeded(offer, lambda: self._install(offer, None)))
         newest = next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= offer.meta.last_index:

@@ -37,6 +37,8 @@ NOTABLE_STALL_S = 0.1
 APPLIED_WITHIN_S = 30.0
 """How long `SnapshotKeeper.hold` waits for an entry that this server lacks, in seconds."""
 
+_BEING_REBUILT = "this server is being rebuilt, and takes no snapshot until then"
+
 _FOLLOWERS_SHARE = 2
 """A follower's limit for its log is this many times a leader's. Mostly the leader's is enough."""
 
@@ -114,6 +116,7 @@ class SnapshotKeeper:
         self._clock = clock
         self._sender = SnapshotSender(self._store, transport, clock, self._take_in_time)
         self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install, node.fail_with)
+        self.receiver.is_wanted = lambda offer: node.replicas.wants(offer)
         self.taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()
@@ -133,7 +136,7 @@ class SnapshotKeeper:
         raft = self._node.live_raft()
         # A leader may have sent a newer snapshot meanwhile. Then the machine has that one's state.
         if raft is not None and not raft.is_restored:
-            self._become(restore)
+            self.become(restore)
             raft.restored()
             self._node.arm_flush()
 
@@ -150,7 +153,8 @@ class SnapshotKeeper:
         :param wanted: see `Ready.snapshots`.
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
-        self._sender.carry_out(leader, wanted)
+        # A wrong state must not spread. It could become the majority's.
+        self._sender.carry_out(leader, () if self._node.replicas.is_quarantined else wanted)
         kept = self._store.kept()
         newest = kept[0] if kept else None
         if newest is not None:
@@ -195,6 +199,8 @@ class SnapshotKeeper:
         if not raft.is_restored:
             # The machine is still empty. It doesn't have the state of `applied_index`.
             return fail(SnapshotRefused("this server has not restored its own state yet"))
+        if self._node.replicas.rebuild_index:
+            return fail(SnapshotRefused(_BEING_REBUILT))
         return self.taker.take().addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
@@ -202,6 +208,12 @@ class SnapshotKeeper:
         return snapshot
 
     def _describe(self) -> SnapshotMeta:
+        if self._node.replicas.rebuild_index:
+            raise SnapshotRefused(_BEING_REBUILT)
+        return self.describe()
+
+    def describe(self) -> SnapshotMeta:
+        """Return what a snapshot of the present state stands for."""
         raft = self._node.live_raft()
         if raft is None:
             raise SnapshotRefused("this server is not running")
@@ -247,17 +259,18 @@ class SnapshotKeeper:
             if raft.install_snapshot(snapshot.meta):
                 self._log_store.reset(snapshot.meta).addErrback(self._node.on_failure)
                 assert restore is not None, snapshot.meta
-                self._become(restore)
+                self.become(restore)
                 self._node.snapshot_replaced_log()
         except Exception as error:
             self._node.fail_with(error)
             raise
         self._node.arm_flush()
 
-    def _become(self, restore: Restore) -> None:
+    def become(self, restore: Restore) -> None:
         """Replace the state by the one of a snapshot."""
         began = self._clock.seconds()
         restore()
+        self._node.replicas.restored()
         self._restore_stall_s = stall_s = self._clock.seconds() - began
         if stall_s >= NOTABLE_STALL_S:
             _log.warn(
@@ -283,6 +296,8 @@ class SnapshotKeeper:
         assert snapshot.meta.last_index >= at_least, (snapshot.meta.last_index, at_least)
         if self._node.live_raft() is None:
             raise SnapshotRefused("this server is stopping")
+        if self._node.replicas.is_quarantined:
+            raise SnapshotRefused("the state of this server differs from the others'; back up another server")
         reader = yield self._store.open(snapshot)
         return HeldSnapshot(snapshot, reader)
 

@@ -15,6 +15,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, inlineCallbacks
 from twisted.internet.interfaces import IReactorTime
 
+from txraft.comparisons import Point
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
@@ -44,13 +45,15 @@ class State:
     The machine knows nothing of sessions: it gets each command once, however often a client repeats it.
 
     :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
+    :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None) -> None:
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
-        self.elapsed_ms = 0
+        self.elapsed_ms = self.origin = 0
+        self._comparisons = self.sessions.comparisons
         # With asyncio, each task of a program may have another precision of `Decimal`, and any task may lead to a call.
         context = copy_context()
         context.run(setcontext, getcontext().copy())
@@ -75,13 +78,26 @@ class State:
         if self._timed is not None and run.elapsed_ms > self.elapsed_ms:
             self._advance(run)
         if run.kind is EntryKind.COMMAND:
+            self._comparisons.is_stale = True
             return self._apply_commands(run.first_index, run.commands, run.time_ms)
-        return self._apply_session_entries(run) if run.kind is EntryKind.SESSION else ()
+        if run.kind is EntryKind.SESSION:
+            self._comparisons.is_stale = True
+            return self._apply_session_entries(run)
+        return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
+
+    def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
+        """The result of each entry is its index."""
+        for index, data in enumerate(run.commands, run.first_index):
+            self._comparisons.apply(Point(index, run.time_ms), data)
+        return range(run.first_index, run.last_index + 1)
 
     def _advance(self, run: EntryRun) -> None:
         """Tell the machine the time of the entries that come next."""
         self.elapsed_ms = run.elapsed_ms
         try:
+            # Time alone doesn't call for a check. Otherwise, the entries of one check would call for the next.
+            if not self._comparisons.is_stale and (due_ms := self.next_timer_ms) is not None:
+                self._comparisons.is_stale = due_ms <= run.elapsed_ms
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
         except BaseException as error:
             where = f"in advance() at entry {run.first_index}"
@@ -156,8 +172,19 @@ class Applier:
     It learns how fast the state is, and so how many entries fit into a slice.
     """
 
-    def __init__(self, state: State, proposals: Proposals, clock: IReactorTime, slice_s: float) -> None:
-        """:param slice_s: about how long a slice may take, in seconds."""
+    def __init__(
+        self,
+        state: State,
+        proposals: Proposals,
+        clock: IReactorTime,
+        slice_s: float,
+        on_applied: Callable[[Raft, EntryRun], None] = lambda raft, run: None,
+    ) -> None:
+        """
+        :param slice_s: about how long a slice may take, in seconds.
+        :param on_applied: called after each run, before its results go out.
+        """
+        self._on_applied = on_applied
         self._state = state
         self._proposals = proposals
         self._clock = clock
@@ -176,11 +203,12 @@ class Applier:
             for run in raft.log.runs(raft.applied_index + 1, stop_index):
                 began = self._clock.seconds()
                 results = self._state.apply(run)
-                if results:
+                if results and run.kind is not EntryKind.CHECK:
                     seconds = self._clock.seconds() - began
                     self._adapt(len(results), seconds)
                     self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
+                self._on_applied(raft, run)
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)
                 if self._clock.seconds() >= deadline:
@@ -277,7 +305,7 @@ class _Restoring:
                 f"the state machine cannot be restored from the snapshot at entry {index}"
             ) from self._error
         self._state.sessions.become(self._sessions)
-        self._state.elapsed_ms = self._snapshot.meta.elapsed_ms
+        self._state.elapsed_ms, self._state.origin = self._snapshot.meta.elapsed_ms, index
 
     def _become(self) -> None:
         if self._prepared is None:

@@ -153,6 +153,7 @@ def describe(node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus,
         snapshots=snapshots,
         waiting_for=tuple(reason.sentence for reason in reasons_of(node, storage, snapshots, transport)),
         failure=str(node.failure) if node.failure else "",
+        comparison=node.replicas.status(),
     )
 
 

@@ -39,6 +39,8 @@ def reasons(
     node: RaftNode, raft: Raft, transport: ITransport, storage: StorageStatus, snapshots: SnapshotsStatus
 ) -> Iterator[Reason]:
     """Yield each thing that blocks a running server; nothing if it is healthy."""
+    yield from differences(node.replicas.status())
+    yield from node.replicas.reasons()
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
         is_stalled = storage.write_seconds >= STALLED_S

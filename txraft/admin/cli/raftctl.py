@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from txraft import __version__
-from txraft.admin.cli import backup, certs, dev, membership, offline, recover, status, user
+from txraft.admin.cli import backup, certs, dev, membership, offline, recover, replicas, status, user
 from txraft.admin.cli import manhole_password as manhole_password
 from txraft.testing import command as simulate
 
@@ -42,6 +42,8 @@ COMMANDS = (
     Command("replace", "replace servers by new ones", membership.add_replace_arguments, membership.replace),
     Command("move", "tell the cluster a server's new address", membership.add_move_arguments, membership.move),
     Command("transfer", "make another server the leader", membership.add_transfer_arguments, membership.transfer),
+    Command("check", "compare the states of all servers now", replicas.add_check_arguments, replicas.check),
+    Command("rebuild", "replace a server's state that differs", replicas.add_rebuild_arguments, replicas.rebuild),
     Command("snapshot", "take a snapshot on a server now", backup.add_snapshot_arguments, backup.snapshot),
     Command("backup", "save the state of a running cluster to a file", backup.add_backup_arguments, backup.backup),
     Command("restore", "create a new cluster from a backup", backup.add_restore_arguments, backup.restore),

@@ -87,6 +87,20 @@ def _short(link: str) -> str:
     return link if len(link) <= MAX_LINK_COLUMNS else link[: MAX_LINK_COLUMNS - 3].rstrip() + "..."
 
 
+def comparison(found: Answer) -> str:
+    """Return the result of the last comparison of replicas in a few words."""
+    when = f"entry {found['index']:,}, {duration(found['age_s'] or 0)} ago"
+    if found["result"] == "equal":
+        return f"equal at {when}"
+    agreed = f"entry {found['agreed_index']:,}"
+    if found["result"] == "differs":
+        parts = f" in {', '.join(found['parts'])}" if found["parts"] else ""
+        since = f"last equal at {agreed}" if found["agreed_index"] else "never found equal"
+        return f"DIFFERENT on {', '.join(found['differing'])}{parts}; {since}"
+    some = f"; {', '.join(found['equal'])} were equal at {when}" if found["equal"] and found["unchecked"] else ""
+    return f"not checked{f' since {agreed}' if found['agreed_index'] else ''} ({found['why_unchecked']}){some}"
+
+
 def status(found: Answer) -> list[str]:
     """Return the verdict on the cluster, the status of one server, and its members table."""
     storage, snapshots = found["storage"], found["snapshots"]
@@ -106,6 +120,9 @@ def status(found: Answer) -> list[str]:
         *((f"snapshot {each['direction']}", _transfer(each)) for each in snapshots["transfers"]),
         ("uptime", duration(found["uptime_s"])),
     ]
+    # Servers of earlier releases don't compare.
+    if "comparison" in found:
+        pairs.insert(-1, ("replicas", comparison(found["comparison"])))
     if snapshots["taking"]["failure"]:
         pairs.append(("snapshot failed", snapshots["taking"]["failure"]))
     if found["failure"]:

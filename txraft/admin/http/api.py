@@ -30,6 +30,7 @@ from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.health import ClusterHealth
 from txraft.monitoring.monitor import Event, Sample
 from txraft.monitoring.verdict import Verdict
+from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.membership import Constitution
 from txraft.node.snapshot_transfer import TransferStatus
 from txraft.node.snapshots import HeldSnapshot
@@ -77,7 +78,7 @@ _ENTRY = closed_object(
     {
         "index": _INDEX,
         "term": _INDEX,
-        "kind": {"enum": ["command", "noop", "configuration", "session"]},
+        "kind": {"enum": ["command", "noop", "configuration", "session", "check"]},
         "time_ms": _INDEX,
         "bytes": _INDEX,
     }
@@ -145,6 +146,8 @@ SCHEMAS: dict[str, Schema] = {
         }
     ),
     "Snapshot": closed_object({"last_index": _INDEX, "bytes": _INDEX, "seconds": _SECONDS, "stall_s": _SECONDS}),
+    "Compared": closed_object({"comparison": schema_of(ComparisonStatus), "alarms": _TEXTS}),
+    "Rebuilding": closed_object({"index": _INDEX}),
     "ReadIndex": closed_object({"index": _INDEX}),
     "Users": closed_object({"users": {"type": "array", "items": _USER}}),
     "Error": closed_object({"error": _ERROR}),
@@ -351,6 +354,35 @@ ROUTES = (
         "Snapshot",
         lambda ops, _: ops.snapshot(),
         body=closed_object({}),
+    ),
+    Route(
+        "POST",
+        "/v1/check",
+        "check",
+        "Compare the states of all members now. The response comes when those that are up have reported. Only the "
+        "leader can do this.",
+        "Compared",
+        lambda ops, _: ops.check(),
+        body=closed_object({}),
+    ),
+    Route(
+        "POST",
+        "/v1/rebuild",
+        "rebuild",
+        "Begin to replace the state of a server that differs by the majority's. The status shows the progress in "
+        "comparison.rebuilding. Only the leader can do this.",
+        "Rebuilding",
+        lambda ops, body: ops.rebuild(**body),
+        body={
+            "type": "object",
+            "properties": {
+                "server": _SERVER,
+                "keep": {"type": "boolean", "description": "keep the state of this server, and rebuild all others"},
+                "force": {"type": "boolean", "description": "keep it even if the server is quarantined"},
+            },
+            "required": ["server"],
+            "additionalProperties": False,
+        },
     ),
     Route(
         "POST",

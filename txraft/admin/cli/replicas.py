@@ -1,0 +1,61 @@
+"""`raftctl check` and `rebuild`: compare the states of the servers, and replace one that differs."""
+
+from __future__ import annotations
+
+import argparse
+
+from txraft.admin.cli import connection, tables
+from txraft.admin.cli.membership import server_id
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client import AdminClient
+
+EXIT_STATUS = {"equal": 0, "not checked": 1, "differs": 3}
+_EXIT_HELP = "Exit status: 0 all states are equal, 3 they differ, 1 not all could be compared, 2 wrong command line."
+
+
+def add_check_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl check`."""
+    parser.description = (
+        "Compare the states of all members now. The cluster does so by itself after writes, but rarely if the state is "
+        "large. Clients are served meanwhile."
+    )
+    parser.epilog = _EXIT_HELP
+    connection.add_arguments(parser)
+
+
+def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl rebuild`."""
+    parser.description = (
+        "Replace the state of a server that differs by the majority's, then compare again. The server keeps running, "
+        "and keeps its old state in before-rebuild-INDEX in its snapshot directory. Correct the cause first."
+    )
+    parser.epilog = _EXIT_HELP
+    parser.add_argument("target", type=server_id, metavar="SERVER", help="the server whose state is replaced")
+    parser.add_argument(
+        "--keep", action="store_true", help="if no majority agrees: keep the state of SERVER, and rebuild all others"
+    )
+    parser.add_argument("--force", action="store_true", help="with --keep: also if SERVER is quarantined")
+    connection.add_arguments(parser)
+
+
+def check(options: argparse.Namespace) -> int:
+    """Run `raftctl check`. Return the exit status."""
+    return connection.run(options, _check)
+
+
+def rebuild(options: argparse.Namespace) -> int:
+    """Run `raftctl rebuild`. Return the exit status."""
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        await client.rebuild(options.target, options.keep, options.force)
+        return await _check(client, screen)
+
+    return connection.run(options, work)
+
+
+async def _check(client: AdminClient, screen: Screen) -> int:
+    answer = await client.check()
+    comparison = answer["comparison"]
+    lines = [f"Replicas: {tables.comparison(comparison)}.", *answer["alarms"]]
+    screen.answer(answer, [*map(tables.printable, lines)])
+    return EXIT_STATUS.get(comparison["result"], 1)

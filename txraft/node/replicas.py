@@ -1,0 +1,419 @@
+"""
+One server's part in the comparison of replicas. `txraft.comparisons` has the entries and the verdict.
+
+The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
+table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.log import EntryKind, EntryRun
+from txraft.core.raft import Raft
+from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
+from txraft.interfaces import ISnapshotStore, ITransport, Snapshot
+from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
+from txraft.node.digests import Digest, Digester
+from txraft.node.forking import IForker
+from txraft.node.reason import Reason
+from txraft.node.rebuilding import Rebuilder, RebuildSender
+from txraft.node.state import State
+
+if TYPE_CHECKING:
+    from txraft.node.node import RaftNode
+
+LOOK_S = 0.1
+"""How often a server looks for something to do."""
+
+DELAY_S = 2.0
+"""A check comes this long after the first change of the state, if its cost allows that."""
+
+PATIENCE_S = 30.0
+"""How long the next check waits for the report of a member that is up, beyond what the last digest took."""
+
+RETRY_S = 1.0
+"""How long a server waits before it repeats an entry that was refused, or a transfer of the leadership."""
+
+_SCANNED_ENTRIES = 4096
+_MAX_PROBLEM_CHARACTERS = 300
+_NO_DIGEST = "the state machine doesn't provide IComparedMachine"
+
+
+class Replicas:
+    """
+    Compares this server's state with the other members'.
+
+    :ivar is_quarantined: whether this server must give its clients no results.
+    """
+
+    _log = Logger()
+
+    def __init__(
+        self,
+        node: RaftNode,
+        state: State,
+        store: ISnapshotStore,
+        transport: ITransport,
+        clock: IReactorTime,
+        forker: IForker | None,
+    ) -> None:
+        self.is_quarantined = False
+        self.digester = Digester(state, forker)
+        self._node = node
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._store = store
+        self._clock = clock
+        self._rebuilder = Rebuilder(node, state, store, clock, forker)
+        self._sender = RebuildSender(node, store, transport, clock)
+        self._report: Report | None = None
+        self._digesting: Deferred[Any] | None = None
+        self._digested_index = 0
+        self._is_proposing = False
+        self._logged: list[str] = []
+        self._waiters: list[Deferred[ComparisonStatus]] = []
+        # In seconds of the clock.
+        self._look_at = self._propose_at = self._transfer_at = self._checked_at = 0.0
+        self._stale_since: float | None = None
+
+    @property
+    def _findings(self) -> Findings | None:
+        return self._table.of(self._node.identity.cluster_id)
+
+    @property
+    def _own_alarm(self) -> Alarm | None:
+        findings, identity = self._findings, self._node.identity
+        alarm = findings.alarms.get(identity.server_id) if findings is not None else None
+        return alarm if alarm is not None and alarm.is_about(identity.incarnation) else None
+
+    @property
+    def rebuild_index(self) -> int:
+        """The entry that a snapshot must include to rebuild this server; 0 if the server needs none."""
+        alarm = self._own_alarm if self.is_quarantined else None
+        return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
+
+    def wants(self, offer: Snapshot) -> bool:
+        """Return whether this server needs a snapshot although its log may have all entries of it."""
+        return self._rebuilder.wants(offer, self.rebuild_index)
+
+    def refusal(self, raft: Raft) -> Quarantined:
+        """Return what a quarantined server tells its clients. It names the leader if that one serves."""
+        findings, leader = self._findings, self._node.not_leader(raft)
+        alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
+        if alarm is not None and alarm.is_quarantined:
+            return Quarantined(None)
+        return Quarantined(leader.leader_id, leader.client_address, leader.admin_address)
+
+    # -- the state
+
+    def applied(self, raft: Raft, run: EntryRun) -> None:
+        """Entries of the kind CHECK were applied. Call this before the next entry changes the state."""
+        self._note_quarantine(raft)
+        findings = self._findings
+        if findings is not None and findings.current.at.index >= run.first_index:
+            self._checked_at, self._stale_since = self._clock.seconds(), None
+            self._forget_digest()
+            # A server that replays or catches up would digest its state many times, for checks that are over.
+            is_over = any(isinstance(entry, Check) for entry in _unapplied(raft))
+            if not is_over and not self.rebuild_index and raft.server_id in findings.current.check.members:
+                self._digest(raft, findings.current.at.index)
+        self._look_at = 0.0
+
+    def restored(self) -> None:
+        """A snapshot has replaced the state and the table."""
+        self._forget_digest()
+        self._digested_index, self._checked_at = 0, self._clock.seconds()
+        assert self._node.raft is not None
+        self._note_quarantine(self._node.raft)
+
+    def _note_quarantine(self, raft: Raft) -> None:
+        alarm, was_quarantined = self._own_alarm, self.is_quarantined
+        self.is_quarantined = alarm is not None and alarm.is_quarantined
+        if self.is_quarantined and not was_quarantined:
+            self._node.end_reads(self.refusal(raft))
+
+    def _digest(self, raft: Raft, index: int) -> None:
+        if self.digester.machine is None:
+            self._report = self._new_report(index, problem=_NO_DIGEST)
+            return
+        new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
+        if self._digested_index <= raft.log.base_index:
+            new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
+        self._digested_index = index
+        report = self._new_report(index, method=str(self.digester.machine.digest_method))
+        self._digesting = self.digester.digest(new_bytes)
+        self._digesting.addBoth(self._digested, report)
+
+    def _digested(self, outcome: Digest | Failure, report: Report) -> None:
+        self._digesting, self._look_at = None, 0.0
+        if isinstance(outcome, Digest):
+            self._report = msgspec.structs.replace(report, digests=outcome.parts, cost_ms=outcome.cost_ms)
+        elif not outcome.check(CancelledError):
+            problem = f"its digest failed: {type(outcome.value).__name__}: {outcome.value}"
+            # The text may have a lone surrogate, which msgpack refuses.
+            problem = problem[:_MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
+            # A child that ran out of memory or time was expensive, too.
+            cost_ms = int((self._clock.seconds() - self._checked_at) * 1000)
+            self._report = msgspec.structs.replace(report, problem=problem, cost_ms=min(cost_ms, 60_000))
+
+    def _new_report(self, index: int, **fields: Any) -> Report:
+        identity = self._node.identity
+        return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
+
+    def _forget_digest(self) -> None:
+        if self._digesting is not None:
+            self._digesting.cancel()
+        self._report = None
+
+    def end(self, stopped: Stopped) -> None:
+        """End child processes, transfers and requests: this server does nothing more."""
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            waiter.errback(stopped)
+        self._forget_digest()
+        self._rebuilder.stop()
+        self._sender.advance(None, {})
+
+    # -- what is due
+
+    def tick(self, raft: Raft) -> None:
+        """Do what is due. Call this after each tick."""
+        now = self._clock.seconds()
+        if now < self._look_at or not raft.is_restored:
+            return
+        self._look_at = now + LOOK_S
+        findings, leader = self._findings, raft.role if isinstance(raft.role, Leader) else None
+        if findings is None and self.digester.machine is None:
+            return
+        self._note_quarantine(raft)
+        self._note_staleness(raft, findings, now)
+        if findings is not None:
+            self._report_if_due(raft, findings)
+            self._log_alarms(raft)
+            self._advance_rebuilds(raft, findings, leader)
+            while self._waiters and not self._awaited(raft, findings):
+                self._waiters.pop(0).callback(self.status())
+        if leader is not None and self.is_quarantined and now >= self._transfer_at:
+            self._transfer_at = now + RETRY_S
+            leader.reconfiguration.transfer_for_room(leader.progress)
+        if leader is not None and self._is_check_due(leader, findings, now):
+            self._propose_quietly(self._check_entry(raft))
+
+    def _note_staleness(self, raft: Raft, findings: Findings | None, now: float) -> None:
+        has_new_members = findings is not None and findings.current.check.members != _members(raft)
+        if not self._table.is_stale and not has_new_members:
+            self._stale_since = None
+        elif self._stale_since is None:
+            self._stale_since = now
+
+    def _report_if_due(self, raft: Raft, findings: Findings) -> None:
+        current = findings.current
+        if self._digesting is not None or self.rebuild_index or raft.server_id not in current.check.members:
+            return
+        known, own = current.reports.get(raft.server_id), self._report
+        if own is None and known is None:
+            own = self._new_report(current.at.index, problem="it has missed that entry", asks_again=True)
+        if own is None or (known is not None and known.says_same(own)):
+            return
+        if raft.server_id in raft.membership.members and self._may_propose(raft):
+            self._propose_quietly(own)
+
+    def _may_propose(self, raft: Raft) -> bool:
+        is_free = not self._is_proposing and self._clock.seconds() >= self._propose_at
+        return is_free and _is_up_to_date(raft)
+
+    def _propose_quietly(self, entry: Entry) -> None:
+        """Propose an entry that nobody waits for. If it is lost, a later look proposes it again."""
+
+        def ended(outcome: object) -> None:
+            self._is_proposing = False
+            self._propose_at = self._clock.seconds() + (RETRY_S if isinstance(outcome, Failure) else 0.0)
+
+        self._is_proposing = True
+        self._node.propose_check_entry(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
+
+    def _is_check_due(self, leader: Leader, findings: Findings | None, now: float) -> bool:
+        raft = leader.raft
+        if self._stale_since is None or now < self._stale_since + DELAY_S or self._why_no_checks(raft, findings):
+            return False
+        pause_s = self._pause_s(findings)
+        if pause_s is None or now < self._checked_at + pause_s or not self._may_propose(raft):
+            return False
+        # Only the last check takes reports. Without this wait, a slow server would never be compared.
+        return findings is None or not self._awaited(raft, findings)
+
+    def _pause_s(self, findings: Findings | None) -> float | None:
+        """Return the least time between two checks, by the cost on the slowest server. None: no checks are made."""
+        percent = self._node.settings.check_percent
+        return _cost_s(findings) * 100 / percent if percent else None
+
+    def _awaited(self, raft: Raft, findings: Findings) -> list[str]:
+        """Return the members whose report on the last check should still come."""
+        if self._digesting is None and self._clock.seconds() >= self._checked_at + PATIENCE_S + 2 * _cost_s(findings):
+            return []
+        down = getattr(raft.role, "silent_voters", ())
+        if isinstance(raft.role, Leader):
+            timeout = raft.settings.max_election_ticks
+            down = [server_id for server_id, peer in raft.role.progress.items() if peer.silent_ticks >= timeout]
+        rebuilding = [server_id for server_id, alarm in findings.alarms.items() if alarm.rebuild_index]
+        up = {*raft.membership.members} - {*down, *rebuilding}
+        return [server_id for server_id in findings.current.missing if server_id in up]
+
+    def _why_no_checks(self, raft: Raft, findings: Findings | None) -> str:
+        """Return why a leader appends no check; empty if it does."""
+        if self.digester.machine is None:
+            return _NO_DIGEST
+        if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
+            return "the cluster has only one member"
+        upgrades = self._node.upgrades
+        if not upgrades.all_know(Level.V0_3) and (behind := upgrades.behind(Level.V0_3)):
+            return f"{', '.join(behind)} must run txraft {Level.V0_3.release} or later first"
+        return ""
+
+    def _check_entry(self, raft: Raft) -> Check:
+        return Check(self._node.identity.cluster_id, tuple(raft.membership.halves), _members(raft))
+
+    def _advance_rebuilds(self, raft: Raft, findings: Findings, leader: Leader | None) -> None:
+        if (index := self.rebuild_index) and _is_up_to_date(raft):
+            self._rebuilder.advance(raft, index)
+        # A leader that no majority has confirmed could spread a wrong state. The next check decides on it.
+        is_source = raft.server_id in findings.sources and not self.is_quarantined
+        rebuilds = {
+            server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index
+        }
+        self._sender.advance(leader if is_source else None, rebuilds)
+
+    def _log_alarms(self, raft: Raft) -> None:
+        findings = self._findings
+        assert findings is not None
+        # While reports are on their way, a majority may still come about.
+        if not (findings.alarms or self._logged) or self._awaited(raft, findings):
+            return
+        sentences = alarm_of(self.status())
+        if sentences == self._logged or not _is_up_to_date(raft):
+            return
+        for sentence in sentences:
+            if sentence not in self._logged:
+                self._log.error("{sentence}", sentence=sentence)
+        if not sentences:
+            self._log.info("no difference between the replicas is known any more")
+        self._logged = sentences
+
+    # -- operators
+
+    def check(self) -> Deferred[ComparisonStatus]:
+        """
+        Compare the replicas now, whatever that costs. Fires with the result when the running members have reported.
+
+        Fails like `RaftNode.propose` without `forward`, or with `CheckRefused`.
+        """
+        try:
+            raft = self._node.leadership().raft
+        except Refusal as refusal:
+            return fail(refusal)
+        if why := self._why_no_checks(raft, self._findings):
+            return fail(CheckRefused(f"the replicas can't be compared: {why}"))
+        return self._node.propose_check_entry(encode(self._check_entry(raft)), forward=False).addCallback(self._wait)
+
+    def _wait(self, _: int) -> Deferred[ComparisonStatus]:
+        self._waiters.append(Deferred())
+        return self._waiters[-1]
+
+    def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[int]:
+        """
+        Begin to rebuild a server from the majority. Fires with the index of the entry that says so.
+
+        Fails like `check`.
+
+        :param keep: instead, keep the state of this server, and rebuild all others from it.
+        :param force: keep it even if a majority agrees on another state.
+        """
+        try:
+            entry = self._rebuild_entry(self._node.leadership().raft, server_id, keep, force)
+        except Refusal as refusal:
+            return fail(refusal)
+        return self._node.propose_check_entry(encode(entry), forward=False)
+
+    def _rebuild_entry(self, raft: Raft, server_id: str, keep: bool, force: bool) -> Rebuild:
+        members, findings = _members(raft), self._findings
+        if server_id not in members:
+            raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
+        alarms = findings.alarms_of(members) if findings is not None else {}
+        if findings is None or not alarms:
+            raise CheckRefused("no state is known to differ, so nothing needs a rebuild. `raftctl check` compares now")
+        quarantined = [each for each, alarm in alarms.items() if alarm.is_quarantined]
+        if not keep:
+            if server_id not in alarms:
+                raise CheckRefused(f"the state of {server_id} isn't known to differ; that of {', '.join(alarms)} is")
+            if server_id not in quarantined:
+                raise CheckRefused(
+                    f"no majority has outvoted {server_id}; choose the state to keep: `raftctl rebuild --keep SERVER`"
+                )
+            return Rebuild({server_id: members[server_id]})
+        if not raft.membership.is_voter(server_id):
+            raise CheckRefused(f"{server_id} has to lead to send its state, and is no voter; make it one first")
+        if server_id in quarantined and not force:
+            raise CheckRefused(
+                f"{server_id} is quarantined, because another state was chosen. To give up that state, add --force"
+            )
+        peer = raft.leader().progress.get(server_id)
+        if peer is not None and peer.silent_ticks >= raft.settings.max_election_ticks:
+            raise CheckRefused(f"{server_id} is down, and no other server would serve until it is back; start it first")
+        return Rebuild({other: directory for other, directory in members.items() if other != server_id}, server_id)
+
+    def status(self) -> ComparisonStatus:
+        """Return what the comparisons have found. Works in every phase."""
+        raft, findings = self._node.raft, self._findings
+        if raft is None:
+            return ComparisonStatus(why_unchecked="this server is not running")
+        why, pause_s = self._why_no_checks(raft, findings), self._pause_s(findings)
+        if findings is None:
+            why = why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
+            return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
+        stale_s = self._clock.seconds() - self._stale_since if self._stale_since is not None else 0.0
+        if not why and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + PATIENCE_S):
+            why = "the state has changed since the last check"
+        is_pending = bool(self._awaited(raft, findings))
+        return describe_findings(findings, _members(raft), raft.time_ms, is_pending, why)
+
+    def reasons(self) -> Iterator[Reason]:
+        """Yield what keeps this server's rebuild from going on."""
+        if self.rebuild_index and self._rebuilder.problem:
+            yield Reason("diverged", f"The rebuild of this server has to wait: {self._rebuilder.problem}.")
+
+
+def _members(raft: Raft) -> dict[str, int]:
+    """Return the data directory id of each member."""
+    membership = raft.membership
+    return {server_id: membership.incarnation(server_id) for server_id in sorted(membership.members)}
+
+
+def _cost_s(findings: Findings | None) -> float:
+    """Return the highest cost of a digest in the last two rounds."""
+    rounds = (findings.current, findings.previous) if findings is not None else ()
+    return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000
+
+
+def _unapplied(raft: Raft) -> Iterator[Entry | None]:
+    """Yield the entries of the kind CHECK that this server has yet to apply."""
+    log = raft.log
+    for first_index in range(raft.applied_index + 1, log.last_index + 1, _SCANNED_ENTRIES):
+        for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
+            if run.kind is EntryKind.CHECK:
+                yield from map(decode, run.commands)
+
+
+def _is_up_to_date(raft: Raft) -> bool:
+    """Return whether the table tells the present, as far as this server can know. After a start it tells the past."""
+    return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(_unapplied(raft))
