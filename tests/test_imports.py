@@ -68,6 +68,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.core.snapshot",
     ),
     "txraft.net": (
+        "txraft.watched",
         "txraft.text",
         "txraft.__version__",
         "txraft.core.levels",
@@ -198,6 +199,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft.plain_ports": ("txraft.config.keys", "txraft.errors", "txraft.net.addresses"),
     "txraft.supervision": (),
     "txraft.text": (),
+    "txraft.watched": (),
+    "txraft.renewal": ("txraft.config.keys", "txraft.errors", "txraft.net", "txraft.watched"),
     "txraft.config.reference": ("txraft.config.keys", "txraft.config.values", "txraft.kv"),
     "txraft.config.keys": ("txraft.config.values", "txraft.errors", "txraft.net.addresses"),
     "txraft.config.reading": ("txraft.config", "txraft.errors", "txraft.net.addresses", "txraft.text"),

@@ -43,12 +43,15 @@ from txraft.errors import CannotStart, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.monitoring.monitor import Monitor
 from txraft.net.addresses import parse_address
+from txraft.net.client_tls import own_files
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
+from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
 from txraft.node.settings import NodeSettings
 from txraft.open_files import Peers, raise_open_files_limit
 from txraft.plain_ports import PlainPorts
+from txraft.renewal import Renewal
 from txraft.server import FileCheck, FrontEnd, Greeting, Part, ReservedPort, ServerProcess, unchanged
 from txraft.signals import Reload, handle_signals, open_log
 from txraft.storage.writer import WriterThread
@@ -199,8 +202,7 @@ def makeService(options: Options) -> IService:
 
     assert options.plan is not None, "postOptions comes first"
     server = _make_or_exit(options.plan, reactor)
-    effects = reload_effects(server.transport, server.http, server.tls)
-    reload = Reload(options.plan.config, config_reader(options, reactor), effects)
+    reload = Reload(options.plan.config, config_reader(options, reactor), server.effects)
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     return ServerProcess(reactor, server.node, server.parts, join)
 
@@ -214,6 +216,7 @@ class Server:
     :ivar tls: None if connections aren't encrypted.
     :ivar parts: everything that has to be started, in this order.
     :ivar warnings: returns sentences about its encryption, for `why`.
+    :ivar effects: what to do for each key that takes effect without a restart. See `Reload`.
     """
 
     node: RaftNode
@@ -222,37 +225,39 @@ class Server:
     tls: Tls | None
     parts: Sequence[Part]
     warnings: Callable[[], Sequence[str]] = tuple
+    effects: Mapping[str, Callable[[Config], None]] = attrs.Factory(dict)
 
 
 def make_server(plan: Plan, reactor: Any) -> Server:
     """
     Return the server that `plan` describes.
 
-    :raises CannotStart: a key of the state machine is wrong, or a file with a token, passwords or keys. The message
-        names the line in raft.conf.
+    :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
     """
     config, plugin, plain = plan.config, plan.plugin, PlainPorts(plan.config)
+
+    def warnings() -> list[str]:
+        return [*(tls or plain).warnings(), *renewal.warnings()]
+
     try:
         machine = plugin.build(config.machine_options)
         rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
         plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
-        secure = tls.client_listener if tls is not None else unchanged
-        secure_rpc = tls.listener if tls is not None else unchanged
+        secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
         rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
         transport = make_transport(config, rpc_port, reactor, tls)
         node = make_node(config, machine, transport, reactor, id_of(plugin))
         front_end, front_end_key = make_front_end(plugin, node, machine, config, reactor, plain)
-        read_command = functools.partial(command_from_text, plugin, config.machine_options)
-        warnings = tls.warnings if tls is not None else plain.warnings
-        operations = Operations(node, transport.probe, read_command=read_command, warnings=warnings)
-        http_port, http = make_http(config, operations, reactor, plain, secure)
+        operations = make_operations(plan, node, transport, tls, warnings)
+        http_port, http = make_http(config, operations, reactor, secure_http, plain)
         manholes = make_manholes(config, operations, reactor)
     except ConfigError as error:
         raise CannotStart(str(config.located(error))) from None
     except ValueError as error:
         # Such as a path with a null character.
         raise CannotStart(f"{config.file}: {error}") from None
+    renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),
@@ -262,15 +267,41 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         (node, "data_dir"),
         (Monitor(operations.health, operations.history, reactor), "data_dir"),
         (FileCheck(reactor, node), "data_dir"),
+        (renewal, "tls_dir"),
         (front_end, front_end_key),
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (Greeting(report.summary(config, plugin.name), lambda: [*report.warnings(config), *warnings()]), "data_dir"),
     )
-    # The state machine's plugin may open ports that it hasn't declared.
+    parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
+    return Server(node, transport, http, tls, parts, warnings, renewal.effects)
+
+
+def make_operations(
+    plan: Plan, node: RaftNode, transport: PeerTransport, tls: Tls | None, warnings: Callable[[], Sequence[str]]
+) -> Operations:
+    """Return what the admin HTTP and the manhole offer."""
+    return Operations(
+        node,
+        transport.probe,
+        read_command=functools.partial(command_from_text, plan.plugin, plan.config.machine_options),
+        warnings=warnings,
+        certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
+    )
+
+
+def front_end_maker(
+    config: Config, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
+) -> Callable[[str], FrontEnd]:
+    """Return a function that makes the part for the state machine's ports. It gets the place of their key."""
+    secure: Callable[[IProtocolFactory], IProtocolFactory] = tls.client_listener if tls is not None else unchanged
+    # A plugin without logins would let everybody in.
+    if tls is not None and config.accept_no_client_certificate and node.logins is not None:
+        node.logins.on_no_users = tls.close_anonymous
+        secure = functools.partial(tls.client_listener, has_users=lambda: len(node.sessions.users) > 0)
+    # The plugin may open ports that it hasn't declared.
     check = functools.partial(plain.check, "state_machine")
-    parts = _parts(config, services, front_end, lambda where: FrontEnd(where, reactor, node, secure, check))
-    return Server(node, transport, http, tls, parts, warnings)
+    return lambda where: FrontEnd(where, reactor, node, secure, check)
 
 
 def _parts(
@@ -383,8 +414,8 @@ def make_http(
     config: Config,
     operations: Operations,
     reactor: Any,
-    plain: PlainPorts,
     secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
+    plain: PlainPorts | None = None,
 ) -> tuple[ReservedPort, AdminService] | tuple[None, None]:
     """
     Return the port and the service of the admin HTTP, or None for both if it is off.
@@ -393,7 +424,7 @@ def make_http(
     """
     if config.http_server_port is None:
         return None, None
-    plain.check("http_bind_ip", config.http_bind_ip, config.http_server_port)
+    (plain or PlainPorts(config)).check("http_bind_ip", config.http_bind_ip, config.http_server_port)
     token = read_token(config.admin_token_file) if config.admin_token_file is not None else None
     names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
     gate = Gate(names, operations.is_member, token, _monitor_token(config))
@@ -460,14 +491,12 @@ def read_tls_dir(config: Config) -> Credentials:
         from txraft.net.tls import read_credentials
     except ImportError as error:
         raise ConfigError(f"tls_dir: {error.name} is not installed: pip install 'txraft[tls]'") from None
-    certificate, key, authorities = (
-        read_private(os.path.join(config.tls_dir, name), "tls_dir", forbidden)
-        for name, forbidden in (("server.pem", 0), ("server.key", 0o027), ("ca.pem", 0))
-    )
-    refused = os.path.join(config.tls_dir, "refused.txt")
+    paths = own_files(config.tls_dir, "server")
+    certificate, key, authorities = map(read_private, paths, ["tls_dir"] * 3, (0, 0o027, 0))
+    refused = os.path.join(config.tls_dir, REFUSED_FILE)
     try:
         names = read_private(refused, "tls_dir", 0o022) if os.path.lexists(refused) else ""
-        return read_credentials(certificate, key, authorities, config.server_id, names)
+        return read_credentials(certificate, key, authorities, config.server_id, names, [*map(os.path.basename, paths)])
     except ValueError as error:
         raise ConfigError(f"tls_dir: {config.tls_dir}: {error}") from None
 

@@ -86,7 +86,7 @@ def test_files_that_do_not_fit_together_are_refused(tmp_path, own):
 
 def test_the_key_of_another_certificate_is_refused_by_clients_and_raftctl(tmp_path, own):
     shutil.copy(tmp_path / "certs" / OTHER / "server.key", own / "server.key")
-    with pytest.raises(ValueError, match="doesn't belong to the certificate"):
+    with pytest.raises(ValueError, match="doesn't belong to server"):
         client_credentials(str(own))
 
 

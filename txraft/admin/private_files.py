@@ -18,13 +18,13 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
     Return the text of a file with a secret.
 
     :param key: the configuration key or option that names the file, for error messages.
-    :param forbidden: the permission bits that the file must not have.
+    :param forbidden: the permission bits that the file must not have. See `_excused` for exceptions.
     :raises ConfigError: the file can't be read, isn't UTF-8 text, is too long, or other users may access it.
     """
     try:
         with open(path, "rb") as file:
             # Check the open file, not the path: another file could take its place in between.
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~_excused(file.fileno(), path)
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{key}: {path} cannot be read: {error.strerror}") from None
@@ -37,6 +37,17 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
         return decode(content)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}") from None
+
+
+def _excused(descriptor: int, path: str) -> int:
+    """Return the permission bits that a platform has chosen for the open file, and that the user can't keep off."""
+    if os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
+        # A secret of Kubernetes or Docker. The mount decides who sees it.
+        return 0o077
+    # Kubernetes runs `chmod -R g+rw` on a volume. A group that may write the directory could replace the file anyway.
+    directory = os.stat(os.path.dirname(os.path.realpath(path)))
+    is_shared = directory.st_mode & 0o022 == 0o020 and directory.st_gid == os.fstat(descriptor).st_gid
+    return 0o070 if is_shared else 0
 
 
 def _keep_access(descriptor: int, path: str) -> None:

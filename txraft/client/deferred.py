@@ -98,9 +98,9 @@ def _unchanged(endpoint: IStreamClientEndpoint) -> IStreamClientEndpoint:
 
 def _tls(directory: str, reactor: Any) -> Callable[[IStreamClientEndpoint], IStreamClientEndpoint]:
     # Imported only here, because clients without TLS may lack the packages.
-    from txraft.net.tls import Tls, client_credentials
+    from txraft.net.tls import client_endpoints
 
-    return Tls(client_credentials(directory), reactor).endpoint
+    return client_endpoints(directory, reactor)
 
 
 class _Connection(Protocol):

@@ -3,6 +3,7 @@ The certificates of a cluster: what they say, and how they are made.
 
 A cluster has an authority (CA) of its own. Each server has a certificate that names its server id as a URI, such as
 `txraft://10.0.0.1:29922`. An operator's certificate has a URI such as `txraft-operator://alice`. A client's has none.
+Servers that share a certificate, such as the pods of a StatefulSet, each have a URI in it.
 Clients and operators can't use theirs for a server.
 
 This module needs the package `cryptography`, so import it only where TLS is used.
@@ -24,35 +25,51 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from txraft.net.addresses import parse_address
 
 AUTHORITY_DAYS = 7300
+_AUTHORITY = "txraft CA"
 _SCHEME = "txraft://"
 _OPERATOR_SCHEME = "txraft-operator://"
 _CLOCK_SKEW = datetime.timedelta(days=2)
 """A certificate is valid from this long before it is made, because the clocks of the machines may differ."""
 
 
+def server_ids_in(certificate: x509.Certificate) -> list[str]:
+    """Return the server ids that a certificate names; none if it isn't a server's."""
+    return _uris_in(certificate, _SCHEME)
+
+
 def server_id_in(certificate: x509.Certificate) -> str:
-    """Return the server id that a certificate names, or an empty string if it isn't a server's."""
-    return _name_in(certificate, _SCHEME)
+    """Return the first server id that a certificate names, or an empty string."""
+    return "".join(server_ids_in(certificate)[:1])
 
 
 def operator_in(certificate: x509.Certificate) -> str:
     """Return the operator's name that a certificate has, or an empty string if it isn't an operator's."""
-    return _name_in(certificate, _OPERATOR_SCHEME)
+    return "".join(_uris_in(certificate, _OPERATOR_SCHEME)[:1])
 
 
-def _name_in(certificate: x509.Certificate, scheme: str) -> str:
+def _uris_in(certificate: x509.Certificate, scheme: str) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return ""
+        return []
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    return next((uri.removeprefix(scheme) for uri in uris if uri.startswith(scheme)), "")
+    return [uri.removeprefix(scheme) for uri in uris if uri.startswith(scheme)]
+
+
+def names_in(certificate: x509.Certificate) -> list[str]:
+    """Return the names of a certificate's operator or servers. For a client, return its common name."""
+    common = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    return [*_uris_in(certificate, _OPERATOR_SCHEME), *server_ids_in(certificate)] or common
 
 
 def owner_in(certificate: x509.Certificate) -> str:
     """Return the name of the server, operator or client that a certificate belongs to."""
-    names = [str(name.value) for name in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-    return operator_in(certificate) or server_id_in(certificate) or "".join(names)
+    return "".join(names_in(certificate)[:1])
+
+
+def is_by_raftctl(certificate: x509.Certificate) -> bool:
+    """Return True if an authority of `raftctl certs` has signed the certificate."""
+    return certificate.issuer.rfc4514_string().startswith(f"CN={_AUTHORITY} ")
 
 
 @attrs.frozen
@@ -67,7 +84,7 @@ def make_authority() -> Pair:
     """Return a new authority."""
     key = ec.generate_private_key(ec.SECP256R1())
     # The random part tells apart an old authority and the new one that replaces it.
-    name = _name(f"txraft CA {secrets.token_hex(4)}")
+    name = _name(f"{_AUTHORITY} {secrets.token_hex(4)}")
     builder = (
         _builder(name, name, key.public_key(), key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

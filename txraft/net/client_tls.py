@@ -1,30 +1,69 @@
-"""The certificate of a client, and TLS by Python's own `ssl` for clients that don't use Twisted."""
+"""The files in a `tls_dir`, and TLS by Python's own `ssl` for clients that don't use Twisted."""
 
 from __future__ import annotations
 
 import os
 import ssl
+from functools import partial
+from typing import Any
+
+from txraft.watched import Watched
+
+_PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
+"""The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""
 
 
-def own_files(directory: str) -> tuple[str, str, str]:
+def own_files(directory: str, owner: str = "client") -> tuple[str, str, str]:
     """
-    Return the paths of the certificate, its key and the authority in a directory that `raftctl certs` has made.
+    Return the paths of the certificate, its key and the authority in a directory.
 
     A client on a server's machine may use the directory of the server.
+
+    :param owner: "client" or "server". If there is no certificate, the paths have the names that `raftctl certs` uses.
     """
-    owner = "server" if os.path.exists(os.path.join(directory, "server.pem")) else "client"
-    certificate, key, authority = (os.path.join(directory, name) for name in (f"{owner}.pem", f"{owner}.key", "ca.pem"))
-    return certificate, key, authority
+    path = partial(os.path.join, directory)
+    present = (pair for pair in _PAIRS if any(os.path.lexists(path(name)) for name in pair))
+    certificate, key = next(present, (f"{owner}.pem", f"{owner}.key"))
+    is_crt = os.path.lexists(path("ca.crt")) and not os.path.lexists(path("ca.pem"))
+    return path(certificate), path(key), path("ca.crt" if is_crt else "ca.pem")
+
+
+def has_only_authority(directory: str) -> bool:
+    """Return True if the directory is that of a client without a certificate, which logs in with a password."""
+    certificate, key, authority = map(os.path.lexists, own_files(directory))
+    return authority and not certificate and not key
 
 
 def make_context(directory: str | None) -> ssl.SSLContext | None:
     """
     Return what encrypts a client's connections with the files in a directory, or None for None.
 
+    Each new connection uses the files as they are then.
+
     :raises ValueError: a file can't be used. The message names it.
     """
     if directory is None:
         return None
+    # The program may change its directory.
+    directory = os.path.abspath(directory)
+    context = _Renewing(ssl.PROTOCOL_TLS_CLIENT)
+    context.watched = Watched(partial(own_files, directory), partial(_load, directory))
+    return context
+
+
+class _Renewing(ssl.SSLContext):
+    """Leaves each connection to a context of the newest files, as a context can't forget an authority."""
+
+    watched: Watched[ssl.SSLContext]
+
+    def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        return self.watched.current().wrap_socket(*args, **kwargs)
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        return self.watched.current().wrap_bio(*args, **kwargs)
+
+
+def _load(directory: str) -> ssl.SSLContext:
     certificate, key, authority = own_files(directory)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -34,7 +73,9 @@ def make_context(directory: str | None) -> ssl.SSLContext | None:
     try:
         context.load_verify_locations(authority)
         path = certificate
-        context.load_cert_chain(certificate, key)
+        if not has_only_authority(directory):
+            # With a password, OpenSSL doesn't ask for one at the terminal.
+            context.load_cert_chain(certificate, key, password="")
     except OSError as error:
         raise ValueError(f"tls_dir: {path} or its key can't be used: {error.strerror or error}") from None
     return context

@@ -186,12 +186,13 @@ def impostor_refusal(transport: Any, server_id: str) -> str | None:
     if certificate is None or not server_id:
         return None
     # Imported only here, because a server without TLS may lack the packages.
-    from txraft.net.certificates import server_id_in
+    from txraft.net.certificates import server_ids_in
 
-    named = server_id_in(certificate)
-    if named == server_id:
+    named = server_ids_in(certificate)
+    if server_id in named:
         return None
-    return f"the peer says that it is {quoted(server_id)}, but its certificate is for {quoted(named or 'a client')}"
+    owner = ", ".join(named) or "a client"
+    return f"the peer says that it is {quoted(server_id)}, but its certificate is for {quoted(owner)}"
 
 
 def dial(reactor: Any, endpoint: Callable[[], IStreamClientEndpoint], make_link: Callable[[], Link]) -> Deferred[Any]:

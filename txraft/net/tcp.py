@@ -103,11 +103,11 @@ def has_vanished(transport: Any, silence_s: float) -> bool:
 
 
 def certificate_of(transport: Any) -> Any:
-    """Return the other side's certificate, as `cryptography.x509.Certificate`, or None if there is no TLS."""
+    """Return the other side's certificate, as `cryptography.x509.Certificate`, or None if it has shown none."""
     if not ISSLTransport.providedBy(transport):
         return None
     certificate: Any = transport.getPeerCertificate()
-    return certificate.to_cryptography()
+    return None if certificate is None else certificate.to_cryptography()
 
 
 def _below_tls(transport: Any) -> Any:

@@ -10,14 +10,11 @@ This module needs pyOpenSSL and `cryptography`, so import it only where TLS is c
 from __future__ import annotations
 
 import datetime
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import attrs
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL, crypto
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import (
@@ -30,16 +27,21 @@ from twisted.internet.interfaces import (
     IStreamClientEndpoint,
 )
 from twisted.internet.protocol import Protocol, connectionDone
-from twisted.internet.ssl import Certificate, CertificateOptions, TLSVersion, trustRootFromCertificates
+from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txraft.net.certificates import owner_in, server_id_in
+from txraft.net.certificates import is_by_raftctl, names_in, server_id_in
 from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
-from txraft.net.tcp import TLS_HANDSHAKE
+from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
+from txraft.net.refused import refused_name
+from txraft.net.tcp import TLS_HANDSHAKE, certificate_of
+from txraft.watched import Watched
+
+__all__ = ["Credentials", "Tls", "client_credentials", "client_endpoints", "read_credentials"]
 
 HANDSHAKE_S = 5.0
 """Timeout of the handshake."""
@@ -48,7 +50,7 @@ PLAIN_S = 2.0
 """The same, if the other side may not encrypt yet. Such a server may wait for more data before it answers."""
 
 WARN_BEFORE = datetime.timedelta(days=30)
-"""A server warns this long before its certificate expires."""
+"""A server warns this long before its certificate expires, or later for a short-lived one of another tool."""
 
 MAX_WAITING = 64
 MAX_WAITING_CLIENTS = 1000
@@ -76,87 +78,18 @@ _WHY_NO_CLIENT = (
 """A part of OpenSSL's text, and what it means if the other side is a client or an operator."""
 
 
-@attrs.frozen
-class Credentials:
+_log = Logger()
+
+
+def client_endpoints(directory: str, reactor: Any) -> Callable[[IStreamClientEndpoint], IStreamClientEndpoint]:
     """
-    What one side of a connection shows and accepts. Make it with `read_credentials`.
-
-    `refused` are names of servers, clients and operators whose certificates aren't accepted any more.
-    """
-
-    certificate: x509.Certificate
-    key: Any = attrs.field(repr=False)
-    authorities: tuple[x509.Certificate, ...]
-    refused: frozenset[str] = frozenset()
-
-
-def read_credentials(certificate: str, key: str, authorities: str, server_id: str, refused: str = "") -> Credentials:
-    """
-    Return the credentials of a server, from texts in PEM format. `refused` has names with white space between them.
-
-    :raises ValueError: they are invalid, or don't fit together or to the server. The message names the file.
-    """
-    try:
-        own = x509.load_pem_x509_certificate(certificate.encode())
-    except ValueError:
-        raise ValueError("server.pem has no certificate in PEM format") from None
-    try:
-        own_key: Any = load_pem_private_key(key.encode(), None)
-    except (ValueError, TypeError):
-        raise ValueError("server.key has no private key in PEM format, or the key has a password") from None
-    try:
-        trusted = tuple(x509.load_pem_x509_certificates(authorities.encode()))
-    except ValueError:
-        raise ValueError("ca.pem has no certificate in PEM format") from None
-    if own_key.public_key() != own.public_key():
-        raise ValueError("server.key doesn't belong to server.pem")
-    if not any(_is_issued_by(own, authority) for authority in trusted):
-        raise ValueError("server.pem isn't signed by the authority in ca.pem")
-    named = server_id_in(own)
-    if named != server_id:
-        whose = f"is the certificate of {named}" if named else "names no server"
-        raise ValueError(f"server.pem {whose}, but this server is {server_id}: run `raftctl certs {server_id}`")
-    if own.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
-        when = f"{own.not_valid_after_utc:%Y-%m-%d}"
-        raise ValueError(f"server.pem has expired on {when}: renew it with `raftctl certs {server_id}`")
-    names = frozenset(refused.split())
-    if server_id in names:
-        raise ValueError(f"refused.txt has {server_id}, which is this server")
-    return Credentials(own, own_key, trusted, names)
-
-
-def client_credentials(directory: str) -> Credentials:
-    """
-    Return the credentials of a client, from a directory that `raftctl certs` has made.
+    Return a function that makes a client's endpoint encrypt, with the files in `directory` as they are then.
 
     :raises ValueError: a file can't be used. The message names it.
     """
-    texts = []
-    for path in own_files(directory):
-        try:
-            with open(path, encoding="utf-8") as file:
-                texts.append(file.read())
-        except (OSError, UnicodeDecodeError) as error:
-            raise ValueError(f"tls_dir: {path} can't be read: {getattr(error, 'strerror', error)}") from None
-    certificate, key, authorities = texts
-    own_key: Any
-    try:
-        own = x509.load_pem_x509_certificate(certificate.encode())
-        own_key = load_pem_private_key(key.encode(), None)
-        trusted = tuple(x509.load_pem_x509_certificates(authorities.encode()))
-    except (ValueError, TypeError) as error:
-        raise ValueError(f"tls_dir: a file in {directory} isn't in PEM format: {error}") from None
-    if own_key.public_key() != own.public_key():
-        raise ValueError(f"tls_dir: the key in {directory} doesn't belong to the certificate; copy both again")
-    return Credentials(own, own_key, trusted)
-
-
-def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
+    directory = os.path.abspath(directory)
+    watched = Watched(partial(own_files, directory), lambda: Tls(client_credentials(directory), reactor))
+    return lambda endpoint: watched.current().endpoint(endpoint)
 
 
 class HandshakeFailed(SSL.Error):
@@ -174,6 +107,8 @@ class Tls:
 
     :param reactor: the one that has the connections.
     :param accept_plain: also accept connections without TLS, and dial servers without it if they don't understand it.
+    :ivar valid_until: when the server's certificate expires, or one that it depends on. None for a client.
+    :ivar refused: the names in `refused.txt`.
     """
 
     def __init__(self, credentials: Credentials, reactor: Any, accept_plain: bool = False) -> None:
@@ -181,27 +116,27 @@ class Tls:
         self.reactor = reactor
         self.connections: dict[_EncryptedConnection, None] = {}
         """All open connections, in the order in which they were opened."""
+        self.refused: frozenset[str] = frozenset()
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
         """Use these credentials for new connections. Existing ones stay open, unless their owner is refused now."""
         self._certificate = credentials.certificate
-        self._refused = credentials.refused
-        options = CertificateOptions(
-            privateKey=crypto.PKey.from_cryptography_key(credentials.key),
-            certificate=crypto.X509.from_cryptography(credentials.certificate),
-            trustRoot=trustRootFromCertificates(
-                [Certificate(crypto.X509.from_cryptography(each)) for each in credentials.authorities]
-            ),
-            raiseMinimumTo=TLSVersion.TLSv1_3,
-        )
-        self._context = options.getContext()
-        self._context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._check)
-        # curl and browsers offer versions of HTTP (ALPN). Twisted's own callback would end the handshake.
-        self._context.set_alpn_select_callback(lambda connection, offered: SSL.NO_OVERLAPPING_PROTOCOLS)
+        self.valid_until = credentials.valid_until
+        before, self.refused = self.refused, credentials.refused
+        if self.refused != before:
+            _log.info("refused.txt locks out {names}", names=", ".join(sorted(self.refused)) or "nobody")
+        self._context = credentials.context(self._check)
+        self._password_context = credentials.context(self._check, needs_certificate=False)
         for connection in list(self.connections):
-            certificate: Any = connection.getPeerCertificate()
-            if certificate is not None and owner_in(certificate.to_cryptography()) in credentials.refused:
+            certificate = certificate_of(connection)
+            if certificate is not None and refused_name(names_in(certificate), self.refused):
+                connection.abortConnection()
+
+    def close_anonymous(self) -> None:
+        """Close the connections of clients without a certificate. Call this when the last user was removed."""
+        for connection in list(self.connections):
+            if connection.factory.takes_passwords and certificate_of(connection) is None:
                 connection.abortConnection()
 
     def _check(
@@ -215,20 +150,29 @@ class Tls:
         if not is_valid:
             whose = "its certificate" if depth == 0 else "the certificate of its authority"
             raise HandshakeFailed(f"{whose} {_WHY_INVALID.get(error, 'is not from an authority in our ca.pem')}")
-        if depth == 0 and self._refused and owner_in(certificate.to_cryptography()) in self._refused:
-            raise HandshakeFailed(f"refused.txt in our tls_dir names {owner_in(certificate.to_cryptography())}")
+        if (
+            depth == 0
+            and self.refused
+            and (name := refused_name(names_in(certificate.to_cryptography()), self.refused))
+        ):
+            raise HandshakeFailed(f"refused.txt in our tls_dir names {name}")
         return True
 
     def warnings(self) -> list[str]:
         """Return a sentence if this server's certificate expires soon, or has expired."""
-        end = self._certificate.not_valid_after_utc
-        if end - datetime.datetime.now(datetime.UTC) > WARN_BEFORE:
+        certificate, end = self._certificate, self.valid_until
+        if certificate is None or end is None:
             return []
-        server_id = server_id_in(self._certificate)
-        return [
-            f"the certificate of this server is valid until {end:%Y-%m-%d %H:%M} UTC only: renew it with "
-            f"`raftctl certs {server_id}`, and send SIGHUP to the server"
-        ]
+        # Tools that renew by themselves do so after two thirds of the lifetime, which may be only a day.
+        advice = how_to_renew(certificate, server_id_in(certificate))
+        lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+        notice = WARN_BEFORE if is_by_raftctl(certificate) else min(WARN_BEFORE, lifetime / 4)
+        if end - datetime.datetime.now(datetime.UTC) > notice:
+            return []
+        until = f"is valid until {end:%Y-%m-%d %H:%M} UTC only"
+        if end < certificate.not_valid_after_utc:
+            return [f"the authority of this server's certificate {until}: replace the authority"]
+        return [f"the certificate of this server {until}: renew it with {advice}, and copy the files to tls_dir"]
 
     def clientConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server dials."""
@@ -236,19 +180,26 @@ class Tls:
 
     def serverConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server accepts."""
-        return SSL.Connection(self._context, None)
+        factory: Any = tlsProtocol.factory
+        return SSL.Connection(self._password_context if factory.takes_passwords else self._context, None)
 
-    def client_listener(self, factory: IProtocolFactory) -> IProtocolFactory:
-        """Do the same as `listener`, for a port of clients. `factory` gets each connection after its handshake."""
-        return self._listener(factory, _AfterHandshake(factory, MAX_WAITING_CLIENTS), MAX_WAITING_CLIENTS)
+    def client_listener(
+        self, factory: IProtocolFactory, has_users: Callable[[], bool] | None = None
+    ) -> IProtocolFactory:
+        """
+        Do the same as `listener`, for a port of clients. `factory` gets each connection after its handshake.
+
+        :param has_users: while it returns True, clients need no certificate, because the port asks for a password.
+            None: they always need one.
+        """
+        encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, has_users), self.reactor)
+        encrypted.takes_passwords = has_users is not None
+        return _EitherFactory(factory, encrypted, MAX_WAITING_CLIENTS) if self.accept_plain else encrypted
 
     def listener(self, factory: IProtocolFactory) -> IProtocolFactory:
         """Return a factory that accepts encrypted connections for `factory`, which bounds and logs handshakes."""
-        return self._listener(factory, factory, MAX_WAITING)
-
-    def _listener(self, plain: IProtocolFactory, encrypted: IProtocolFactory, max_waiting: int) -> IProtocolFactory:
-        factory = _Encrypted(self, False, encrypted, self.reactor)
-        return _EitherFactory(plain, factory, max_waiting) if self.accept_plain else factory
+        encrypted = _Encrypted(self, False, factory, self.reactor)
+        return _EitherFactory(factory, encrypted, MAX_WAITING) if self.accept_plain else encrypted
 
     def endpoint(
         self, endpoint: IStreamClientEndpoint, when_refused: Callable[[], object] = lambda: None
@@ -303,9 +254,13 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
 
 
 class _Encrypted(TLSMemoryBIOFactory):
-    """:ivar when_refused: called when the other side has ended a connection before its handshake."""
+    """
+    :ivar when_refused: called when the other side has ended a connection before its handshake.
+    :ivar takes_passwords: the handshake needs no certificate of the client.
+    """
 
     protocol = _EncryptedConnection
+    takes_passwords = False
 
     def __init__(
         self,
@@ -429,8 +384,9 @@ class _AfterHandshake(_Entrance):
     Logs why a handshake has failed, once for each address.
     """
 
-    def __init__(self, factory: IProtocolFactory, max_waiting: int) -> None:
+    def __init__(self, factory: IProtocolFactory, max_waiting: int, has_users: Callable[[], bool] | None) -> None:
         super().__init__(factory, max_waiting)
+        self.has_users = has_users
         self.logger = LinkLogger()
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
@@ -452,10 +408,18 @@ class _Handshake(_Waiting):
             why = next(
                 (why for part, why in _WHY_NO_CLIENT if part in text), text if is_ours else f"OpenSSL says: {text}"
             )
-            self._entrance.logger.log(f"from client {getattr(self._address, 'host', '')}", f"refused, as {why}")
+            self._log_refusal(why)
+
+    def _log_refusal(self, why: str) -> None:
+        self._entrance.logger.log(f"from client {getattr(self._address, 'host', '')}", f"refused, as {why}")
 
     def handshakeCompleted(self) -> None:
         """Called by Twisted. Data of the client follows."""
+        has_users = self._entrance.has_users
+        if has_users is not None and not has_users() and certificate_of(self.transport) is None:
+            self._log_refusal("it shows no certificate, and the cluster has no users: add one with `raftctl user add`")
+            self.transport.abortConnection()
+            return
         protocol = self.successor(self._entrance.wrappedFactory)
         if protocol is not None:
             self.transport.wrappedProtocol = protocol

@@ -74,7 +74,8 @@ class Gate:
         host = request.getHeader(b"host")
         if host is not None and not self._is_our_name(host):
             name = host.decode("latin-1")[:80]
-            raise Forbidden(f"unknown name {name!r} in the Host header; use this server's IP address")
+            advice = "use this server's IP address, or add the name to http_host_names"
+            raise Forbidden(f"unknown name {name!r} in the Host header; {advice}")
         if not self._is_operator(request):
             self._check_monitor(request)
         if request.method not in SAFE_METHODS and not _is_same_origin(request, host):
@@ -83,8 +84,8 @@ class Gate:
     def _is_operator(self, request: Request) -> bool:
         certificate = certificate_of(request.channel.transport)
         if certificate is not None:
-            operator, server_id = _names_in(certificate)
-            if operator or (server_id and self.is_member(server_id)):
+            operator, server_ids = _names_in(certificate)
+            if operator or any(map(self.is_member, server_ids)):
                 return True
         if self.token is None:
             return certificate is None
@@ -108,22 +109,22 @@ class Gate:
         return name == "localhost" or name in self.host_names or _is_ip_address(name)
 
 
-def _names_in(certificate: Any) -> tuple[str, str]:
-    """Return the operator's name and the server id in a certificate. Each is empty if there is none."""
+def _names_in(certificate: Any) -> tuple[str, list[str]]:
+    """Return the operator's name and the server ids in a certificate. Each is empty if there is none."""
     # Imported only here, because a server without TLS may lack the packages.
-    from txraft.net.certificates import operator_in, server_id_in
+    from txraft.net.certificates import operator_in, server_ids_in
 
-    return operator_in(certificate), server_id_in(certificate)
+    return operator_in(certificate), server_ids_in(certificate)
 
 
 def _refusal(certificate: Any) -> Forbidden | Unauthorized:
     """Return the error for a client without rights, which has this certificate or None."""
     if certificate is None:
         return Unauthorized("the token is missing or wrong")
-    _, server_id = _names_in(certificate)
-    if server_id:
+    _, server_ids = _names_in(certificate)
+    if server_ids:
         advice = "use an operator's certificate: `raftctl certs --operator NAME`"
-        return Forbidden(f"{server_id} isn't a member of this cluster; {advice}")
+        return Forbidden(f"{server_ids[0]} isn't a member of this cluster; {advice}")
     return Unauthorized("the certificate isn't an operator's, and the token is missing or wrong")
 
 

@@ -1,0 +1,221 @@
+"""
+What one side of a TLS connection shows and accepts, and whether its files can work.
+
+This module needs pyOpenSSL and `cryptography`, so import it only where TLS is configured.
+"""
+
+from __future__ import annotations
+
+import datetime
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import attrs
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID
+from OpenSSL import SSL, crypto
+
+from txraft.net.certificates import is_by_raftctl, names_in, server_ids_in
+from txraft.net.client_tls import has_only_authority, own_files
+from txraft.net.refused import FILE, read_refused, refused_name
+from txraft.text import decode
+
+Check = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
+"""Judges a certificate of the other side. Also gets OpenSSL's error, the depth in the chain, and OpenSSL's verdict."""
+
+_CODES = SSL.X509VerificationCodes
+_NO_ISSUER = (
+    _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY,
+    _CODES.ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE,
+    _CODES.ERR_SELF_SIGNED_CERT_IN_CHAIN,
+    _CODES.ERR_DEPTH_ZERO_SELF_SIGNED_CERT,
+    _CODES.ERR_CERT_SIGNATURE_FAILURE,
+)
+
+
+@attrs.frozen
+class Credentials:
+    """
+    Make it with `read_credentials` or `client_credentials`.
+
+    :ivar certificate: None for a client that has only a password. Then `key` is None, too.
+    :ivar chain: the intermediate certificates between `certificate` and one of the `authorities`.
+    :ivar refused: the names in `refused.txt`.
+    :ivar valid_until: when a server's certificate expires, or one that it depends on.
+    """
+
+    certificate: x509.Certificate | None
+    key: Any = attrs.field(repr=False)
+    authorities: tuple[x509.Certificate, ...]
+    refused: frozenset[str] = frozenset()
+    chain: tuple[x509.Certificate, ...] = ()
+    valid_until: datetime.datetime | None = None
+
+    def context(self, check: Check, needs_certificate: bool = True) -> SSL.Context:
+        """Return a context for TLS 1.3, for both roles. `needs_certificate`: a client must show one."""
+        context = SSL.Context(SSL.TLS_METHOD)
+        context.set_min_proto_version(SSL.TLS1_3_VERSION)
+        context.set_mode(SSL.MODE_RELEASE_BUFFERS)
+        # A resumed session would skip `check`, and with it refused.txt.
+        context.set_options(SSL.OP_NO_TICKET)
+        context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
+        context.set_session_id(b"txraft")
+        if self.certificate is not None:
+            context.use_certificate(self.certificate)
+            context.use_privatekey(self.key)
+        for intermediate in self.chain:
+            context.add_extra_chain_cert(intermediate)
+        store: Any = context.get_cert_store()
+        for authority in self.authorities:
+            store.add_cert(crypto.X509.from_cryptography(authority))
+        context.set_verify(SSL.VERIFY_PEER | (SSL.VERIFY_FAIL_IF_NO_PEER_CERT if needs_certificate else 0), check)
+        return context
+
+
+def read_credentials(
+    certificate: str,
+    key: str,
+    authorities: str,
+    server_id: str,
+    refused: str = "",
+    files: Sequence[str] = ("server.pem", "server.key", "ca.pem"),
+) -> Credentials:
+    """
+    Return the credentials of a server, from texts in PEM format, and from the text of `refused.txt`.
+
+    :param files: the names of the first three texts.
+    :raises ValueError: they are invalid, or don't fit together or to the server. The message names the file.
+    """
+    credentials = _load(certificate, key, authorities, files)
+    assert credentials.certificate is not None
+    named = server_ids_in(credentials.certificate)
+    if server_id not in named:
+        whose = f"is the certificate of {', '.join(named)}" if named else "names no server"
+        raise ValueError(
+            f"{files[0]} {whose}, but this server is {server_id}: run `raftctl certs {server_id}`, or get a "
+            f"certificate with the URI txraft://{server_id} as a subject alternative name"
+        )
+    names = read_refused(refused)
+    if own := refused_name(names_in(credentials.certificate), names):
+        raise ValueError(f"{FILE} has {own}, which is this server{'' if own == server_id else ' by its certificate'}")
+    valid_until = min(each.not_valid_after_utc for each in _verified_chain(credentials, server_id, files))
+    return attrs.evolve(credentials, refused=names, valid_until=valid_until)
+
+
+def client_credentials(directory: str) -> Credentials:
+    """
+    Return the credentials of a client, from the files in a directory. See `own_files`.
+
+    :raises ValueError: a file can't be used. The message names it.
+    """
+    paths = own_files(directory)
+    if has_only_authority(directory):
+        return Credentials(None, None, _certificates(_read(paths[2]), f"tls_dir: {paths[2]}"))
+    certificate, key, authorities = map(_read, paths)
+    try:
+        return _load(certificate, key, authorities, [os.path.basename(path) for path in paths])
+    except ValueError as error:
+        raise ValueError(f"tls_dir: {directory}: {error}") from None
+
+
+def _read(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return decode(file.read(), "replace")
+    except OSError as error:
+        raise ValueError(f"tls_dir: {path} can't be read: {error.strerror}") from None
+
+
+def _certificates(text: str, file: str) -> tuple[x509.Certificate, ...]:
+    try:
+        return tuple(x509.load_pem_x509_certificates(text.encode()))
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError(f"{file} has no certificate in PEM format") from None
+
+
+def _load(certificate: str, key: str, authorities: str, files: Sequence[str]) -> Credentials:
+    found = _certificates(certificate, files[0])
+    try:
+        own_key = load_pem_private_key(key.encode(), None)
+    except TypeError:
+        raise ValueError(f"{files[1]} has a password; `openssl pkey -in {files[1]}` prints it without") from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError(f"{files[1]} has no private key in PEM format") from None
+    trusted = _certificates(authorities, files[2])
+    own = next((each for each in found if each.public_key() == own_key.public_key()), None)
+    if own is None:
+        raise ValueError(f"{files[1]} doesn't belong to {files[0]}; copy both again")
+    return Credentials(own, own_key, trusted, chain=tuple(each for each in found if each != own))
+
+
+def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[str]) -> list[x509.Certificate]:
+    """
+    Return the certificates from the server's own to the root, after a handshake of the server with itself.
+
+    So OpenSSL itself judges them, as it will on the other servers, and for both roles.
+
+    :raises ValueError: the handshake fails.
+    """
+
+    def check(_: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
+        if not is_valid:
+            raise ValueError(_why_invalid(certificate.to_cryptography(), error, depth, server_id, files))
+        return True
+
+    try:
+        context = credentials.context(check)
+        client, server = SSL.Connection(context, None), SSL.Connection(context, None)
+        client.set_connect_state()
+        server.set_accept_state()
+        # OpenSSL may ask the client once for another hello.
+        for end, other in ((client, server), (server, client)) * 3:
+            with suppress(SSL.WantReadError):
+                end.do_handshake()
+            with suppress(SSL.WantReadError):
+                other.bio_write(end.bio_read(1 << 21))
+    except SSL.Error as error:
+        reasons = ", ".join(str(each[-1]) for each in error.args[0])
+        advice = "use a key of RSA with 2048 bits or more, ECDSA with P-256 or P-384, or Ed25519, and SHA-256"
+        raise ValueError(f"{files[0]} can't be used for TLS 1.3: {reasons}; {advice}") from None
+    return server.get_verified_chain(as_cryptography=True) or []
+
+
+def _why_invalid(certificate: x509.Certificate, error: int, depth: int, server_id: str, files: Sequence[str]) -> str:
+    own, _, authorities = files
+    issuer = certificate.issuer.rfc4514_string()
+    what = own if depth == 0 else f"the certificate of the authority {certificate.subject.rfc4514_string()}"
+    if error in _NO_ISSUER:
+        return (
+            f"{own} isn't signed by the authority in {authorities}, but by {issuer}. If that is an intermediate "
+            f"authority, append its certificate to {own}"
+        )
+    if error == _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT:
+        return f"{authorities} has an intermediate authority, but not its root; append the certificate of {issuer}"
+    if error == _CODES.ERR_CERT_HAS_EXPIRED:
+        advice = f"renew it with {how_to_renew(certificate, server_id)}" if depth == 0 else "replace the authority"
+        return f"{what} has expired on {certificate.not_valid_after_utc:%Y-%m-%d}: {advice}"
+    if error == _CODES.ERR_CERT_NOT_YET_VALID:
+        return f"{what} isn't valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC: check the clock"
+    if error == _CODES.ERR_INVALID_PURPOSE:
+        if missing := _missing_usage(certificate):
+            return f"{what} lacks the extended key usage {missing}; each server is also a client of the others"
+        return f"{what} lacks the key usage {'digitalSignature' if depth == 0 else 'keyCertSign'}"
+    words = (name.removeprefix("ERR_") for name, number in vars(_CODES).items() if number == error)
+    return f"OpenSSL refuses {what}: {next(words, f'error {error}').lower().replace('_', ' ')}; see `openssl verify`"
+
+
+def _missing_usage(certificate: x509.Certificate) -> str:
+    needed = {"serverAuth": ExtendedKeyUsageOID.SERVER_AUTH, "clientAuth": ExtendedKeyUsageOID.CLIENT_AUTH}
+    with suppress(x509.ExtensionNotFound):
+        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        return " and ".join(name for name, usage in needed.items() if usage not in usages)
+    return ""
+
+
+def how_to_renew(certificate: x509.Certificate, server_id: str) -> str:
+    """Return what renews a server's certificate, for a sentence."""
+    return f"`raftctl certs {server_id}`" if is_by_raftctl(certificate) else "the tool that has made it"
