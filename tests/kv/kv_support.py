@@ -32,6 +32,9 @@ class LocalNode:
 
     def __init__(self, machine: KeyValueMachine, is_immediate: bool = False, max_command_bytes: int = 1 << 20) -> None:
         self.machine = machine
+        self.query = machine.query
+        self.failure: Exception | None = None
+        self.checks: list[Any] = []
         self.is_immediate = is_immediate
         self.settings = SimpleNamespace(max_command_bytes=max_command_bytes, stop_timeout=5000)
         self.refusal: Exception | None = None

@@ -206,7 +206,7 @@ class CommandTests(SynchronousTestCase):
             ("MGET x", b"*1\r\n_\r\n"),
             ("CLIENT GETNAME", b"$2\r\nme\r\n"),
             ("HELLO x", b"-ERR Protocol version is not an integer or out of range\r\n"),
-            ("HELLO 2 WHAT", SYNTAX_ERROR),
+            ("HELLO 2 WHAT", b"-ERR Syntax error in HELLO option 'WHAT'\r\n"),
             ("GET x", b"_\r\n"),
         )
 

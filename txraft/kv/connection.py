@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from txraft.kv.machine import KeyValueMachine
-from txraft.kv.resp import RESP2, RESP3, Formats
+from txraft.kv.resp import RESP2, RESP3, Formats, Verbatim
 from txraft.kv.values import NOT_AN_INTEGER, SYNTAX_ERROR, Refused, Status, parse_integer, printable, wrong_arity
 from txraft.users import ANYBODY, DEFAULT, User
 
@@ -106,6 +106,8 @@ class Context:
     :ivar connections: how many there have been since the start, and `requests`, how many requests were answered.
     :ivar max_connections: the most that are open at a time. The factory of the connections sets it.
     :ivar started: when this server started, on the monotonic clock.
+    :ivar port: the port for clients.
+    :ivar run_id: differs after each start.
     :ivar logins: None if clients needn't log in.
     """
 
@@ -119,6 +121,8 @@ class Context:
     max_connections: int = 0
     started: float = attrs.field(factory=time.monotonic)
     logins: Logins | None = None
+    port: int = 0
+    run_id: str = attrs.field(factory=lambda: os.urandom(20).hex())
 
 
 @attrs.frozen
@@ -256,7 +260,7 @@ _SUBCOMMANDS = {
     b"ACL": b"WHOAMI",
     b"CLIENT": b"GETNAME, ID, INFO, LIST, NO-EVICT, NO-TOUCH, REPLY ON, SETINFO and SETNAME",
     b"CLUSTER": b"INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS",
-    b"COMMAND": b"COUNT, DOCS, INFO and LIST",
+    b"COMMAND": b"COUNT, DOCS, GETKEYS, INFO and LIST",
     b"CONFIG": b"GET",
 }
 
@@ -352,14 +356,15 @@ def hello(session: Session, arguments: Arguments) -> object:
         formats = RESP2 if version == 2 else RESP3
         options = list(arguments[2:])
         while options:
-            option = options.pop(0).upper()
+            given = options.pop(0)
+            option = given.upper()
             if option == b"AUTH" and len(options) >= 2:
                 user, _ = options.pop(0), options.pop(0)
                 if refused := _log_in(session, user):
                     return refused
                 continue
             if option != b"SETNAME" or not options:
-                return SYNTAX_ERROR
+                return Refused(b"ERR Syntax error in HELLO option '%b'" % printable(given[:128]))
             name = options.pop(0)
             if not _is_name(session, name):
                 return BAD_NAME
@@ -385,7 +390,7 @@ def client(session: Session, arguments: Arguments) -> object:
     if subcommand not in _CLIENT:
         return unknown_subcommand(arguments)
     arity, answer = _CLIENT[subcommand]
-    if len(arguments) != arity:
+    if len(arguments) != arity and arity > 0:
         return wrong_arity(f"client|{subcommand.decode().lower()}")
     return answer(session, arguments)
 
@@ -438,14 +443,37 @@ def _describe(session: Session) -> bytes:
     )
 
 
+def _client_list(session: Session, arguments: Arguments) -> object:
+    """CLIENT LIST [TYPE type | ID id...]. Other servers are no clients, so the types master and replica are empty."""
+    option, kind, ids = b"".join(arguments[2:3]).upper(), b"", None
+    if option == b"ID" and len(arguments) > 3:
+        ids = dict.fromkeys(map(parse_integer, arguments[3:]))
+        if None in ids:
+            return Refused(b"ERR Invalid client ID")
+    elif option == b"TYPE" and len(arguments) == 4:
+        kind = arguments[3].lower()
+        if kind not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
+            return Refused(b"ERR Unknown client type '%b'" % printable(arguments[3][:128]))
+    elif len(arguments) > 2:
+        return SYNTAX_ERROR
+
+    def listed() -> Verbatim:
+        sessions = session.context.sessions
+        found = [sessions[number] for number in ids or sessions if number in sessions]
+        wanted = [each for each in found if kind in (b"", b"pubsub" if each.subscriptions else b"normal")]
+        return Verbatim(b"".join(map(_describe, wanted)))
+
+    return listed
+
+
 _CLIENT: dict[bytes, tuple[int, Callable[[Session, Arguments], object]]] = {
     b"ID": (2, lambda session, arguments: session.id),
     b"GETNAME": (2, lambda session, arguments: session.name or None),
     b"REPLY": (3, _client_reply),
     b"SETNAME": (3, _client_setname),
     b"SETINFO": (4, _client_setinfo),
-    b"INFO": (2, lambda session, arguments: lambda: _describe(session)),
+    b"INFO": (2, lambda session, arguments: lambda: Verbatim(_describe(session))),
     b"NO-EVICT": (3, _client_switch),
     b"NO-TOUCH": (3, _client_switch),
-    b"LIST": (2, lambda session, arguments: lambda: b"".join(map(_describe, session.context.sessions.values()))),
+    b"LIST": (-2, _client_list),
 }

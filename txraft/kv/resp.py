@@ -24,9 +24,11 @@ Request = list[bytes] | bytes
 """A Redis request is a list of at least one argument. A line is bytes, without the newline."""
 
 _STAR = 0x2A
-# A header for ten elements or more, for which hiredis allocates a list at once. Or the beginning of such a header.
-_LIST_HEADER = re.compile(rb"\*(?:\d{2,10}|\d?\Z)")
-_LIST_OR_PUSH_HEADER = re.compile(rb"[*>](?:\d{2,10}|\d?\Z)")
+# A header for ten elements or more, for which hiredis allocates a list at once. Or the beginning of such a header,
+# or of one with a negative count.
+_LIST_HEADER = re.compile(rb"\*(?:\d{2,10}|-|\d?\Z)")
+_LIST_OR_PUSH_HEADER = re.compile(rb"[*>](?:\d{2,10}|-|\d?\Z)")
+_NEGATIVE_HEADER = re.compile(rb"\*-[1-9]\d{0,17}\r\n")
 _HEADER_BYTES = 11
 _MIN_ARGUMENT_BYTES = 6
 # If Redis requests follow lines within one read, they are parsed in steps of this size. Otherwise, each change from
@@ -69,7 +71,9 @@ class RequestSplitter:
             data = self._kept + data
         position, step = 0, len(data)
         while position < len(data):
-            if self._unfinished or data[position] == _STAR:
+            if not self._unfinished and data.startswith(b"*-", position):
+                taken, step = _skip_negative(data, position), _STEP_BYTES
+            elif self._unfinished or data[position] == _STAR:
                 taken = self._take_arrays(data[position : position + step], requests)
             else:
                 taken = self._take_lines(data, position, requests)
@@ -148,7 +152,7 @@ class RequestSplitter:
                 continue
             if self._unfinished:
                 raise BrokenStream("Protocol error: expected '$'")
-            if data[at] != _STAR:
+            if data[at] != _STAR or match[0] == b"*-":
                 return at, False
             if int(match[0][1:]) * _MIN_ARGUMENT_BYTES > self._max_request_bytes:
                 raise BrokenStream("Protocol error: invalid multibulk length")
@@ -171,6 +175,19 @@ class RequestSplitter:
         self._unfinished += len(data) - _wire_bytes(values)
         requests += filter(None, values)
         return is_stray
+
+
+def _skip_negative(data: bytes, start: int) -> int:
+    """
+    Return the length of an array with a negative count, which Redis ignores. 0: it is incomplete.
+
+    :raises BrokenStream: the count is no number.
+    """
+    if match := _NEGATIVE_HEADER.match(data, start):
+        return len(match[0])
+    if b"\n" in data[start:]:
+        raise BrokenStream("Protocol error: invalid multibulk length")
+    return 0
 
 
 def _are_all(kind: type, values: Any) -> bool:
@@ -197,8 +214,8 @@ def _sum_digits(numbers: list[int]) -> int:
 
 _INLINE_ARGUMENT = re.compile(
     rb"""
-    ([^\s"']*)
-    (?: " ((?:\\.|[^"\\])*) " | ' ((?:\\'|[^'])*+) ' )?
+    ([^\s"']*+)
+    (?: " ((?:\\.|[^"\\]++)*+) " | ' ((?:\\'|[^'])*+) ' )?
     (?:\s+|\Z)
     """,
     re.DOTALL | re.VERBOSE,
@@ -317,7 +334,12 @@ def _raw(value: Raw) -> bytes:
     return value.text
 
 
+class Verbatim(bytes):
+    """A text for people, such as the reply to INFO. RESP3 has a type for it."""
+
+
 RESP2: Formats = {
+    Verbatim: _bulk,
     **_COMMON,
     Raw: _raw,
     type(None): lambda value: b"$-1\r\n",
@@ -327,6 +349,7 @@ RESP2: Formats = {
     Mapping: lambda pairs: b"*%d\r\n" % (2 * len(pairs)),
 }
 RESP3: Formats = {
+    Verbatim: lambda text: b"=%d\r\ntxt:%b\r\n" % (len(text) + 4, text),
     **_COMMON,
     Raw: _raw,
     type(None): lambda value: b"_\r\n",
@@ -339,8 +362,18 @@ RESP3: Formats = {
 INVALID = Status(b"INVALID_FOMRAT")
 """Spelt as in raftcore, whose clients expect it."""
 
+
+def _value_line(value: bytes) -> bytes:
+    """Return one line, whatever the value is. A value with line breaks is quoted, as `split_inline` reads it."""
+    if b"\n" not in value and b"\r" not in value:
+        return b"OK %b\r\n" % value
+    for plain, escaped in ((b"\\", b"\\\\"), (b'"', b'\\"'), (b"\r", b"\\r"), (b"\n", b"\\n")):
+        value = value.replace(plain, escaped)
+    return b'OK "%b"\r\n' % value
+
+
 LINES: Formats = {
-    bytes: lambda value: b"OK %b\r\n" % value,
+    bytes: _value_line,
     type(None): lambda value: b"OK null\r\n",
     # The reply to `del` has no count.
     int: lambda value: b"OK \r\n",

@@ -8,13 +8,15 @@ queries. While a connection has pending writes, its next reads wait, and the oth
 effects of those before it.
 
 No request may keep the reactor from sending heartbeats. So long replies are formatted in parts, as fast as the client
-reads them, and searches such as KEYS run in slices. All clients share the time of each turn, see `Turn`.
+reads them, and reads of collections stop while the client leaves too much unread. Searches such as KEYS run in
+slices. All clients share the time of each turn, see `Turn`.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from types import GeneratorType
 from typing import Any
@@ -54,7 +56,7 @@ from txraft.kv.connection import (
     missing_command,
 )
 from txraft.kv.fields import pack_fields
-from txraft.kv.machine import GET_PREFIX, LAST_OP_OF_VERSION_1, Op, SetFlag, pack_set_with
+from txraft.kv.machine import GET_PREFIX, LAST_OP_OF_VERSION_1, Op, Query, SetFlag, pack_set_with
 from txraft.kv.resp import (
     INVALID,
     LINES,
@@ -139,6 +141,17 @@ class _Batch:
         self.requests = []
         self.is_answered = True
 
+    @property
+    def is_costly(self) -> bool:
+        """Whether it has reads that may take long, or need much memory, however short their requests are."""
+        return self.kind is Kind.READ and max(self.requests)[0] >= Query.CALL
+
+    def split_off(self, count: int) -> _Batch:
+        """Return a new batch that takes over the first requests."""
+        first = _Batch(self.kind, self.formats)
+        first.requests, self.requests = self.requests[:count], self.requests[count:]
+        return first
+
     def next_replies(self) -> bytes:
         """Return the next few replies. Sets `is_done` if they are the last ones."""
         results = list(islice(self._results, self._step))
@@ -153,7 +166,7 @@ class _Batch:
         return replies
 
 
-_SAMPLE = 10_000
+_SAMPLE = 1000
 
 
 def _memory_of(result: object) -> int:
@@ -190,7 +203,8 @@ class Turn:
         return now >= self._deadline
 
     def wait(self, work: Callable[[], None]) -> None:
-        """Call `work` in a later turn. Call `is_over` first."""
+        """Call `work` in a later turn."""
+        self.is_over()
         self._waiting.append(work)
 
     def _next(self) -> None:
@@ -317,6 +331,8 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         self._open: _Batch | None = None
         self._kind_at_node = Kind.LOCAL
         self._batches_at_node = 0
+        # A costly batch whose reads wait until the client has read replies.
+        self._stalled: _Batch | None = None
         # Of the requests without an answer from the node.
         self._requests = 0
         self._received_bytes = 0
@@ -680,12 +696,13 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             batch = waiting[0]
             if batch.kind is Kind.LOCAL:
                 self._settle(batch, batch.requests)
-            elif not self._batches_at_node or (batch.kind is self._kind_at_node and batch.kind not in _ALONE):
-                self._kind_at_node = batch.kind
+            else:
+                kind = Kind.SEARCH if batch.is_costly else batch.kind
+                if self._batches_at_node and (kind is not self._kind_at_node or kind in _ALONE):
+                    break
+                self._kind_at_node = kind
                 self._batches_at_node += 1
                 self._start(batch)
-            else:
-                break
             waiting.popleft()
         # What comes after a message must also be sent after it.
         is_open = waiting and waiting[-1] is self._batches[-1] and waiting[-1].received_bytes < MERGE_BYTES
@@ -696,7 +713,8 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         if batch.kind is Kind.WRITE:
             outcome = self._node.propose_many(batch.requests)
         elif batch.kind is Kind.READ:
-            outcome = self._node.read_many(batch.requests)
+            # The node would evaluate all in one turn. So it only confirms that its state is current, see `_read_on`.
+            outcome = self._node.read_many([] if len(batch.requests) > 1 and batch.is_costly else batch.requests)
         elif batch.kind is Kind.IN_ORDER:
             outcome = self._ask_in_order(*batch.requests)
         else:
@@ -727,18 +745,64 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             # These look at large collections.
             self._searches.run(lambda _: succeed(results), ()).addBoth(self._ended, batch)
             return
+        if len(results) < len(batch.requests):
+            self._settle_first(batch, results)
+            self._read_on(batch)
+            return
         self._settle(batch, results)
         self._batches_at_node -= 1
         if not self._is_submitting:
             self._submit()
             self._deliver()
 
-    def _settle(self, batch: _Batch, results: Sequence[object]) -> None:
-        """The replies of `batch` can be sent now."""
+    def _read_on(self, batch: _Batch) -> None:
+        """
+        Evaluate the reads of a costly batch, while this turn lasts and the client's unread replies are below the limit.
+
+        The node has confirmed its state since the requests came. Every later state is linearizable for them, too.
+        """
+        if not self._is_connected:
+            return
+        if self._node.failure is not None:
+            self._ended(Failure(self._node.failure), batch)
+            return
+        results: list[object] = []
+        room = self._bounds.unread_bytes - self._unread_bytes
+        for request in batch.requests:
+            if room <= 0 or self._turn.is_over():
+                break
+            results.append(result := self._query(request))
+            if type(result) is GeneratorType or len(results) == len(batch.requests):
+                self._ended(results, batch)
+                return
+            room -= _memory_of(result)
+        self._settle_first(batch, results)
+        if room > 0:
+            self._turn.wait(partial(self._read_on, batch))
+        else:
+            self._stalled = batch
+        self._deliver()
+
+    def _query(self, request: bytes) -> object:
+        try:
+            return self._node.query(request)
+        except Exception as error:
+            self._log.failure("unexpected error for a request")
+            return error
+
+    def _settle_first(self, batch: _Batch, results: Sequence[object]) -> None:
+        """The replies to the first requests of `batch` can be sent now."""
+        if results:
+            first = batch.split_off(len(results))
+            self._batches.insert(self._batches.index(batch), first)
+            self._settle(first, results, is_counted=True)
+
+    def _settle(self, batch: _Batch, results: Sequence[object], is_counted: bool = False) -> None:
+        """The replies of `batch` can be sent now. They count as unread if `is_counted`, or if the client is behind."""
         self._requests -= len(batch.requests)
         self._session.context.requests += len(batch.requests)
         self._received_bytes -= batch.received_bytes
-        if self._is_behind:
+        if self._is_behind or is_counted:
             batch.unread_bytes = sum(map(_memory_of, results))
             self._unread_bytes += batch.unread_bytes
         batch.answer(results)
@@ -812,6 +876,9 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
                 break
         if size and not self._is_waiting:
             write_now(self.transport, b"".join(replies))
+        if self._stalled is not None and self._unread_bytes < self._bounds.unread_bytes:
+            self._turn.wait(partial(self._read_on, self._stalled))
+            self._stalled = None
         if self._session.is_closing and not batches:
             self._close()
         else:

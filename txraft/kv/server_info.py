@@ -24,13 +24,13 @@ from txraft.kv.connection import (
     Session,
     unknown_subcommand,
 )
-from txraft.kv.glob import glob_matcher
+from txraft.kv.glob import MAX_PATTERN_BYTES, glob_matcher
+from txraft.kv.resp import Verbatim
 from txraft.kv.values import NOT_AN_INTEGER, Refused, parse_integer, wrong_arity
 from txraft.net.addresses import parse_address
+from txraft.node.memory import peak_bytes, resident_bytes
 
 SLOTS = 1 << 14
-
-_STATM = "/proc/self/statm"
 
 
 @attrs.frozen
@@ -124,7 +124,7 @@ def _nodes(context: Context) -> bytes:
         slots = f" 0-{SLOTS - 1}" if member.is_master else ""
         address = f"{member.host}:{member.port}@{member.port}"
         lines.append(f"{member.id} {address} {flags} {master} 0 0 {term} connected{slots}\n")
-    return "".join(lines).encode()
+    return Verbatim("".join(lines).encode())
 
 
 def _cluster_info(context: Context) -> bytes:
@@ -140,7 +140,7 @@ def _cluster_info(context: Context) -> bytes:
         "cluster_current_epoch": status.term,
         "cluster_my_epoch": status.term,
     }
-    return "".join(f"{name}:{value}\r\n" for name, value in facts.items()).encode()
+    return Verbatim("".join(f"{name}:{value}\r\n" for name, value in facts.items()).encode())
 
 
 def _my_id(context: Context) -> bytes:
@@ -216,7 +216,9 @@ def config(session: Session, arguments: Arguments) -> object:
         return unknown_subcommand(arguments)
     if len(arguments) < 3:
         return wrong_arity("config|get")
-    patterns = [glob_matcher(pattern.lower()) for pattern in arguments[2:]]
+    if sum(map(len, arguments[2:])) > MAX_PATTERN_BYTES:
+        return Refused(b"ERR the patterns are longer than %d bytes together" % MAX_PATTERN_BYTES)
+    patterns = [glob_matcher(pattern.lower()) for pattern in dict.fromkeys(arguments[2:])]
     settings = _settings(session.context)
     return {name: value for name, value in settings.items() if any(matches(name) for matches in patterns)}
 
@@ -227,7 +229,7 @@ def _settings(context: Context) -> dict[bytes, bytes]:
         b"appendonly": b"yes",
         b"databases": b"1",
         b"maxclients": b"%d" % context.max_connections,
-        b"maxmemory": b"0",
+        b"maxmemory": b"%d" % context.machine.max_bytes,
         b"maxmemory-policy": b"noeviction",
         b"notify-keyspace-events": b"AKE",
         b"proto-max-bulk-len": b"%d" % context.limits.value_bytes,
@@ -246,18 +248,21 @@ def _info(context: Context, wanted: set[str]) -> bytes:
     for title, lines in _info_sections(context).items():
         if everything or title.lower() in wanted:
             parts.append("\r\n".join([f"# {title}", *(f"{name}:{value}" for name, value in lines.items()), ""]))
-    return "\r\n".join(parts).encode()
+    return Verbatim("\r\n".join(parts).encode())
 
 
 def _info_sections(context: Context) -> dict[str, dict[str, object]]:
     status = context.node.status()
-    keys, memory_bytes = len(context.machine), _memory_bytes()
+    keys, memory_bytes = len(context.machine), resident_bytes()
     usage, uptime_s = resource.getrusage(resource.RUSAGE_SELF), int(time.monotonic() - context.started)
     return {
         "Server": {
             "redis_version": REDIS_VERSION.decode(),
             "redis_mode": "standalone",
+            "arch_bits": sys.maxsize.bit_length() + 1,
             "process_id": os.getpid(),
+            "run_id": context.run_id,
+            "tcp_port": context.port,
             "server_id": status.server_id,
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86400,
@@ -271,8 +276,10 @@ def _info_sections(context: Context) -> dict[str, dict[str, object]]:
             "used_memory": memory_bytes,
             "used_memory_human": f"{memory_bytes / 2**20:.2f}M",
             "used_memory_rss": memory_bytes,
-            "used_memory_peak": max(memory_bytes, _peak_bytes()),
-            "maxmemory": 0,
+            "used_memory_peak": max(memory_bytes, peak_bytes()),
+            "used_memory_dataset": context.machine.used_bytes,
+            "maxmemory": context.machine.max_bytes,
+            "maxmemory_policy": "noeviction",
         },
         "Persistence": {"loading": 0, "aof_enabled": 1},
         "Stats": {
@@ -307,16 +314,3 @@ def _replication(context: Context) -> dict[str, object]:
     if status.leader_id is None or not members:
         return facts | {"master_link_status": "down"}
     return facts | {"master_host": members[0].host, "master_port": members[0].port, "master_link_status": "up"}
-
-
-def _memory_bytes() -> int:
-    """Return how much memory this process uses now, or has used at most if this isn't Linux."""
-    try:
-        with open(_STATM) as file:
-            return int(file.read().split()[1]) * resource.getpagesize()
-    except FileNotFoundError:
-        return _peak_bytes()
-
-
-def _peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

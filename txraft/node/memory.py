@@ -1,0 +1,73 @@
+"""How much memory this process uses and may use. At the limit, a server dies, and probably again after its restart."""
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from txraft.node.reason import Reason
+
+WARNING_PERCENT = 80
+
+_SIZE, _RESIDENT, _DATA = 0, 1, 5  # Columns of /proc/self/statm.
+
+
+def resident_bytes() -> int:
+    """Return how much memory this process uses now, or has used at most if this isn't Linux."""
+    usage = _usage(Path("/"))
+    return usage[_RESIDENT] if usage else peak_bytes()
+
+
+def peak_bytes() -> int:
+    """Return how much memory this process has used at most."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def check_memory(root: Path = Path("/")) -> list[Reason]:
+    """
+    Return a reason if this process is near one of its memory limits. See `RaftNode.checks`. Only Linux tells.
+
+    :param root: where `proc` and `sys` are.
+    """
+    limits = [(100 * used // limit, used, limit, name) for used, limit, name in _limits(root) if limit > 0]
+    percent, used, limit, name = max(limits, default=(0, 0, 0, ""))
+    if percent < WARNING_PERCENT:
+        return []
+    sentence = (
+        f"This process uses {used >> 20} MiB of memory, {percent} % of the {limit >> 20} MiB that {name} allows. "
+        "At the limit it dies. Give it more memory, or delete data."
+    )
+    return [Reason("memory_limit", sentence)]
+
+
+def _limits(root: Path) -> Iterator[tuple[int, int, str]]:
+    """Generate what is used, the limit and its name. A limit below 1 is none."""
+    usage = _usage(root)
+    if not usage:
+        return
+    yield usage[_SIZE], resource.getrlimit(resource.RLIMIT_AS)[0], "`ulimit -v`"
+    yield usage[_DATA], resource.getrlimit(resource.RLIMIT_DATA)[0], "`ulimit -d`"
+    yield usage[_RESIDENT], os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(), "the machine"
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        _, controllers, group = line.split(":", 2)
+        if controllers and "memory" not in controllers.split(","):
+            continue
+        name = "memory.limit_in_bytes" if controllers else "memory.max"
+        # The limit of a parent counts, too. In a container, only the top directory may exist.
+        for directory in (Path(group), *Path(group).parents):
+            text = _read(root / "sys/fs/cgroup" / controllers / str(directory).lstrip("/") / name).strip()
+            yield usage[_RESIDENT], int(text) if text.isdecimal() else 0, "its container or cgroup"
+
+
+def _usage(root: Path) -> list[int]:
+    return [int(pages) * resource.getpagesize() for pages in _read(root / "proc/self/statm").split()]
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
