@@ -154,6 +154,18 @@ class ISnapshotImage(Interface):
         """
 
 
+class IStreamedSnapshot(Interface):
+    """
+    Provide this beside `IStateMachine` if `snapshot` takes long, and `ISnapshotImage` would need a copy of the state.
+
+    A forked child then shows progress with each chunk. A server that can't fork applies no entries until it has all
+    chunks, but keeps in touch with its peers.
+    """
+
+    def chunks() -> Iterator[bytes]:
+        """Return the chunks of `snapshot`, but make each when it is asked for. The state doesn't change meanwhile."""
+
+
 class IPreparedRestore(Interface):
     """
     Provide this beside `IStateMachine` if `restore` would block the server for too long.
@@ -239,6 +251,18 @@ class IVersionedMachine(Interface):
 
     version_in_force = Attribute("The number of the version that all replicas follow. 0: there is none yet.")
     upgrade = Attribute("The command for `apply` that puts this machine's version in force. None: it is in force.")
+
+
+class ILeveledMachine(IVersionedMachine):
+    """A versioned machine whose formats also depend on the release of txraft that all members have."""
+
+    def next_upgrade(level: int, with_version: bool) -> bytes | None:
+        """
+        Return the command for `apply` that is due, or None. The leader asks this instead of `upgrade`, at each flush.
+
+        :param level: the `txraft.core.levels.Level` that all members have.
+        :param with_version: whether the command may also put this machine's version in force.
+        """
 
 
 class ITextPlugin(Interface):
