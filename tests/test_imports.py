@@ -150,6 +150,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.errors",
         "txraft.interfaces",
         "txraft.text",
+        "txraft.kv.options",
         "txraft.net.addresses",
         "txraft.net.certificates",
         "txraft.net.client_tls",

@@ -79,6 +79,22 @@ class PluginTests(SynchronousTestCase):
         os.chdir(directory)
         self.assertEqual(find_state_machine("acme_here:plugin").name, "acme")
 
+    def test_a_plugin_file_in_the_current_directory_is_found(self) -> None:
+        home = self.install("acme_unused", "unused").parent / "project"
+        (home / "twisted" / "plugins").mkdir(parents=True)
+        (home / "acme_code.py").write_text(PLUGIN.format(name="acme"))
+        (home / "twisted" / "plugins" / "acme_local.py").write_text("from acme_code import plugin")
+        self.patch(sys, "path", [entry for entry in sys.path if entry not in ("", os.getcwd())])
+        self.addCleanup(os.chdir, os.getcwd())
+        os.chdir(home)
+        self.assertEqual(find_state_machine("acme").name, "acme")
+
+    def test_a_class_in_the_place_of_an_instance_is_explained(self) -> None:
+        path = self.install("acme_class", "acme")
+        path.write_text(path.read_text().replace("Plugin()", "Plugin"))
+        for wanted in ("acme", "twisted.plugins.acme_class:Plugin"):
+            self.assertIn("add the line `plugin = Plugin()` to its file", self.problem(wanted))
+
     def test_an_error_says_why_a_module_cannot_be_imported(self) -> None:
         why = f"there is no module no in {os.getcwd()}, and none is installed"
         self.assertEqual(self.problem("no.such:thing"), f"state_machine=no.such:thing can't be imported: {why}")

@@ -286,6 +286,7 @@ def make_operations(
         transport.probe,
         read_command=functools.partial(command_from_text, plan.plugin, plan.config.machine_options),
         warnings=warnings,
+        refused_names=lambda: tls.refused if tls is not None else (),
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
     )
 

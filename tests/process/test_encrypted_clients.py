@@ -347,5 +347,5 @@ def test_typed_clients_need_a_certificate(
     for tls_dir in (None, *refused_certificates(made.certs)):
         with connect(Bank, address, timeout=1, tls_dir=tls_dir) as stranger, pytest.raises(Unavailable):
             stranger.balance("ann")
-    with pytest.raises(ValueError, match="tls_dir: nowhere/ca"):
+    with pytest.raises(ValueError, match="tls_dir: /.*/nowhere/ca"):
         connect(Bank, address, tls_dir="nowhere")

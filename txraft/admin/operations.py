@@ -61,6 +61,7 @@ class Operations:
         read_command: Callable[[str], bytes] = _takes_no_text,
         warnings: Callable[[], Sequence[str]] = tuple,
         certificate_end_s: Callable[[], float] | None = None,
+        refused_names: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """
         :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
@@ -71,12 +72,14 @@ class Operations:
             `CommandRefused`.
         :param warnings: returns sentences about this server that the node doesn't know.
         :param certificate_end_s: see `Metrics`.
+        :param refused_names: returns the names in `refused.txt`.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
         self.metrics = Metrics(self.health, certificate_end_s)
         self._warnings = warnings
+        self._refused_names = refused_names
         self._read_command = read_command
         self._probe = probe
         self._read_server_id = read_server_id or self._with_our_port
@@ -86,7 +89,7 @@ class Operations:
     # -- look
 
     def status(self) -> Answer:
-        """Return the fields of `NodeStatus`, `verdict`, `incarnation` and `uptime_s`. See also `members`."""
+        """Return the fields of `NodeStatus`, `verdict`, `incarnation`, `uptime_s` and `refused_names`."""
         status = attrs.asdict(self.node.status())
         uptime_s = self._seconds() - self._began
         return status | {
@@ -94,6 +97,7 @@ class Operations:
             "members": self.members(),
             "incarnation": self.node.identity.incarnation,
             "uptime_s": uptime_s,
+            "refused_names": sorted(self._refused_names()),
             "hand_over_to": status["transfer_to"],
             "verdict": attrs.asdict(self.health.look().verdict),
         }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import sys
 from importlib import import_module
 from operator import attrgetter
 
+import twisted.plugins
 from twisted.plugin import getPlugins
 
 from txraft.core.machine_id import machine_id
@@ -15,7 +17,12 @@ from txraft.interfaces import IStateMachinePlugin, ITextPlugin
 
 
 def installed_state_machines() -> list[IStateMachinePlugin]:
-    """Return all state-machine plugins that Twisted finds, sorted by name."""
+    """Return all state-machine plugins that Twisted finds, also in ./twisted/plugins, sorted by name."""
+    here = os.path.join(os.getcwd(), "twisted", "plugins")
+    # Last in the path, so that nothing there can replace an installed plugin's file.
+    if os.path.isdir(here) and here not in map(os.path.abspath, twisted.plugins.__path__):
+        twisted.plugins.__path__.append(here)
+        _import_from_here()
     return sorted(getPlugins(IStateMachinePlugin), key=lambda plugin: (plugin.name, _origin(plugin)))
 
 
@@ -35,6 +42,7 @@ def find_state_machine(wanted: str) -> IStateMachinePlugin:
         origins = " and ".join(_origin(plugin) for plugin in matching)
         raise ConfigError(f"state_machine={wanted} is the name of {len(matching)} plugins; keep one of {origins}")
     if not matching:
+        _explain_plugin_files(wanted)
         names = [*sorted({plugin.name for plugin in installed}), "module:Class for your own class"]
         raise ConfigError(f"state_machine={wanted} is not installed; use {' or '.join(names)}")
     return matching[0]
@@ -53,6 +61,8 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
 
         if issubclass(machine, Machine):
             return TypedPlugin(machine)
+        if IStateMachinePlugin.implementedBy(machine):
+            raise ConfigError(f"{name} is a class, but a plugin is an instance; {_instantiate(machine)}, and name that")
     if not IStateMachinePlugin.providedBy(machine):
         raise ConfigError(
             f"{name} is not a plugin; name a subclass of txraft.Machine, or an object that provides IStateMachinePlugin"
@@ -82,12 +92,44 @@ def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text
     return command
 
 
-def _import_state_machine(wanted: str) -> IStateMachinePlugin:
-    module, _, attribute = wanted.partition(":")
+def _import_from_here() -> None:
     # Scripts such as twistd don't import from the current directory. Last in the path, so that nothing there can
     # replace another module.
     if not {"", os.getcwd()} & {*sys.path}:
         sys.path.append(os.getcwd())
+
+
+def _instantiate(plugin_class: type) -> str:
+    return f"add the line `plugin = {plugin_class.__name__}()` to its file"
+
+
+def _explain_plugin_files(wanted: str) -> None:
+    """:raises ConfigError: a plugin's file shows why Twisted has found no plugin of this name."""
+    broken = []
+    for found in pkgutil.iter_modules(twisted.plugins.__path__, "twisted.plugins."):
+        # Twisted's own files need packages that may be missing.
+        if found.name.startswith(("twisted.plugins.twisted_", "twisted.plugins.cred_")):
+            continue
+        try:
+            module = import_module(found.name)
+        except Exception as error:
+            broken.append(f"{found.name} can't be imported: {type(error).__name__}: {error}")
+            continue
+        for value in vars(module).values():
+            if isinstance(value, type) and getattr(value, "name", None) == wanted:
+                is_marked = IStateMachinePlugin.implementedBy(value)
+                advice = _instantiate(value) if is_marked else "decorate it with `@implementer(IStateMachinePlugin)`"
+                raise ConfigError(
+                    f"state_machine={wanted}: {module.__file__} has the class {value.__name__}, but Twisted finds only "
+                    f"an instance that provides IStateMachinePlugin; {advice}"
+                )
+    if broken:
+        raise ConfigError(f"state_machine={wanted} is not installed, perhaps because {broken[0]}")
+
+
+def _import_state_machine(wanted: str) -> IStateMachinePlugin:
+    module, _, attribute = wanted.partition(":")
+    _import_from_here()
     try:
         plugin = attrgetter(attribute)(import_module(module))
     except Exception as error:

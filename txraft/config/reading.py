@@ -226,7 +226,10 @@ _RULES = (
 
 
 def load_config(
-    path: str | None, overrides: Iterable[str] = (), machine_name: Callable[[str], str | None] = lambda value: value
+    path: str | None,
+    overrides: Iterable[str] = (),
+    machine_name: Callable[[str], str | None] = lambda value: value,
+    environ: Mapping[str, str] | None = None,
 ) -> Config:
     """
     Read and check the file at `path`, and the variables of the environment. Nothing is created.
@@ -236,10 +239,12 @@ def load_config(
     :param overrides: `key=value` from the command line. They replace all other values. `key=` removes a key.
     :param machine_name: returns the state machine's name for the value of `state_machine`, or raises `ConfigError`. If
         it returns None, the state machine isn't needed, and unknown keys may be its own.
+    :param environ: None for the environment of this process.
     :raises ExceptionGroup: of one `ConfigError` for each problem.
     """
+    environ = os.environ if environ is None else environ
     if path is None:
-        return parse_config("", "", overrides, machine_name, os.environ)
+        return parse_config("", "", overrides, machine_name, environ)
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
@@ -250,7 +255,7 @@ def load_config(
     text = decode(content, "replace")
     if len(content) > MAX_FILE_BYTES or "\0" in text:
         raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
-    return parse_config(text, path, overrides, machine_name, os.environ)
+    return parse_config(text, path, overrides, machine_name, environ)
 
 
 def parse_config(

@@ -15,6 +15,7 @@ import attrs
 from txraft.errors import ConfigError
 
 PREFIX = "TXRAFT_"
+FILE_VARIABLE = "TXRAFT_CONFIG"
 DEFAULT_FILE = "raft.conf"
 
 _NO_KEY = re.compile(
@@ -50,7 +51,7 @@ class Setting:
 
 def default_file() -> str | None:
     """Return the file to read if the user names none: $TXRAFT_CONFIG, or a raft.conf in the current directory."""
-    return os.environ.get(f"{PREFIX}CONFIG") or (DEFAULT_FILE if os.path.lexists(DEFAULT_FILE) else None)
+    return os.environ.get(FILE_VARIABLE) or (DEFAULT_FILE if os.path.lexists(DEFAULT_FILE) else None)
 
 
 def from_file(text: str, file: str, problems: list[ConfigError]) -> list[Setting]:

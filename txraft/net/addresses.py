@@ -78,6 +78,15 @@ def look_up(host: str) -> list[str]:
         return []
 
 
+def is_ip_address(host: str) -> bool:
+    """Return True for an IP address, and False for a host name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
 def is_wildcard(host: str) -> bool:
     """Return True for addresses such as 0.0.0.0, which mean all addresses of this machine."""
     try:

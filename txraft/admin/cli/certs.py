@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         action="append",
         default=[],
-        type=_client_name,
+        type=client_name,
         help="make a certificate for a client; can be repeated",
     )
     parser.add_argument(
@@ -43,7 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         action="append",
         default=[],
-        type=_client_name,
+        type=client_name,
         help="make a certificate for an operator, who may change the cluster; can be repeated",
     )
     parser.add_argument("--dir", default="certs", help="where to write them (default: %(default)s)")
@@ -183,7 +183,8 @@ def _server_id(text: str) -> str:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _client_name(text: str) -> str:
+def client_name(text: str) -> str:
+    """Return the name of a client or an operator, if it is valid. For argparse."""
     if not _CLIENT.fullmatch(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a name; use 1 to 64 of the characters A-Z a-z 0-9 _ . -")
     return text

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import argparse
 import functools
+import glob
 import ipaddress
 import os
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -22,12 +24,16 @@ from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoi
 from txraft.admin.http.gate import read_token
 from txraft.admin.problems import NoAnswer
 from txraft.clock import use_monotonic_clock
-from txraft.config.keys import Config
+from txraft.config.keys import KEYS, Config
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
+from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file, from_environment
 from txraft.config.values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
+
+DEV_DIR = "raft-dev"
+"""Where `raftctl dev` keeps its cluster by default."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -40,12 +46,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="HOST[:PORT]",
         help=f"admin port (http_server_port) of any server of the cluster; raftctl finds the leader by itself. Repeat "
         f"the option to name more servers, in case one is down (default: the server of --config, else "
-        f"localhost:{DEFAULT_PORT})",
+        f"the cluster of `raftctl dev` in this directory, else localhost:{DEFAULT_PORT})",
     )
     parser.add_argument(
         "--config",
         metavar="FILE",
-        help="raft.conf of a server on this machine; raftctl reads the admin port and the token from it",
+        help="raft.conf of a server on this machine; raftctl reads the admin port, the token and tls_dir from it "
+        "(default: $TXRAFT_CONFIG, or without --server, a raft.conf in this directory)",
     )
     add_request_arguments(parser, "the one in --config, else no token")
     parser.add_argument("--json", action="store_true", help="print the answer as JSON, for programs")
@@ -135,16 +142,49 @@ def find_target(
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
     :raises ConfigError: the token file can't be used, or `http_server_port` is off in raft.conf.
     """
-    found = tuple(servers)
+    config = None if config_path is None else load_config(config_path, (), functools.cache(_machine_name))
+    return _target(servers, config, token_path, tls_dir)
+
+
+def _target(servers: Sequence[str], config: Config | None, token_path: str | None, tls_dir: str | None) -> Target:
     token = read_token(token_path, "--token-file").decode() if token_path else ""
-    accept_no_tls = False
-    if config_path is not None:
-        config = load_config(config_path, (), functools.cache(_machine_name))
-        found = found or (_address_in(config),)
-        if not token and config.admin_token_file is not None:
-            token = read_token(config.admin_token_file).decode()
-        tls_dir, accept_no_tls = tls_dir or config.tls_dir, config.accept_no_tls
-    return Target(found or (f"localhost:{DEFAULT_PORT}",), token, tls_dir, accept_no_tls)
+    if config is None:
+        return Target(tuple(servers) or (f"localhost:{DEFAULT_PORT}",), token, tls_dir)
+    if not token and config.admin_token_file is not None:
+        token = read_token(config.admin_token_file).decode()
+    return Target(tuple(servers) or (_address_in(config),), token, tls_dir or config.tls_dir, config.accept_no_tls)
+
+
+def target_of(options: argparse.Namespace) -> Target:
+    """Do the same as `find_target`. Without `--config`, look at the environment and at the current directory."""
+    if options.config is not None:
+        return find_target(options.server, options.config, options.token_file, options.tls_dir)
+    # The user hasn't named these files, so their state machines aren't imported.
+    load = functools.partial(load_config, machine_name=lambda wanted: None)
+    named = os.environ.get(FILE_VARIABLE) or None
+    path = named if options.server else default_file()
+    config = load(path) if path is not None or from_environment(os.environ) else None
+    if config is not None and path is None and not config.places.keys() & KEYS.keys():
+        config = None
+    servers = options.server
+    dev_paths = [] if servers or named else sorted(glob.glob(os.path.join(DEV_DIR, "n*", DEFAULT_FILE)))
+    # A checkout has a raft.conf, also while only `raftctl dev` runs in it.
+    if dev_paths and not _is_listening(config):
+        dev_configs = [load(dev_path, environ={}) for dev_path in dev_paths]
+        running = [each for each in dev_configs if _is_listening(each)]
+        if running or config is None:
+            servers, config = [*map(_address_in, running or dev_configs)], dev_configs[0]
+    return _target(servers, config, options.token_file, options.tls_dir)
+
+
+def _is_listening(config: Config | None) -> bool:
+    """Return whether the admin port of this configuration is open. For None, look at the default port."""
+    try:
+        address = _address_in(config) if config is not None else "localhost"
+        socket.create_connection(parse_address(address, DEFAULT_PORT), timeout=1).close()
+    except (OSError, ConfigError):
+        return False
+    return True
 
 
 def _machine_name(wanted: str) -> str | None:
@@ -175,7 +215,7 @@ def run(options: argparse.Namespace, work: Work) -> int:
     """Run a command with a client for the cluster that `options` name. Starts the reactor. Return the exit status."""
     screen = Screen(sys.stdout, sys.stderr, options.json)
     try:
-        target = find_target(options.server, options.config, options.token_file, options.tls_dir)
+        target = target_of(options)
         make_http = http_maker(target.tls_dir, target.accept_no_tls)
     except ExceptionGroup as problems:
         for problem in problems.exceptions:

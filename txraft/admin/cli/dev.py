@@ -23,6 +23,7 @@ from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client import Answer, Asker
 from txraft.clock import use_monotonic_clock
 from txraft.config.plugins import find_state_machine
+from txraft.config.sources import PREFIX
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
@@ -68,7 +69,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--dir",
         type=connection.new_path,
-        default="raft-dev",
+        default=connection.DEV_DIR,
         help="directory for the servers' raft.conf files and their data (default: raft-dev)",
     )
     parser.add_argument(
@@ -369,9 +370,13 @@ class DevCluster:
 
     def start(self) -> Deferred[None]:
         """Start all servers. Print the table as soon as there is a leader, and all other servers know it."""
+        # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         for process in self._processes:
             arguments = ["-n", "--pidfile=", "raftcore", "--config", process.server.config_path]
-            self._reactor.spawnProcess(process, sys.executable, [sys.executable, "-c", _TWISTD, *arguments], env=None)
+            self._reactor.spawnProcess(
+                process, sys.executable, [sys.executable, "-c", _TWISTD, *arguments], environment
+            )
         return Deferred.fromCoroutine(self._show_leader())
 
     async def _show_leader(self) -> None:

@@ -11,9 +11,10 @@ import sys
 from collections.abc import Callable, Sequence
 
 import attrs
+import shtab
 
 from txraft import __version__
-from txraft.admin.cli import backup, certs, dev, membership, offline, recover, replicas, status, user
+from txraft.admin.cli import backup, certs, dev, init, membership, offline, recover, replicas, status, user
 from txraft.admin.cli import manhole_password as manhole_password
 from txraft.testing import command as simulate
 
@@ -30,6 +31,16 @@ class Command:
     help: str
     add_arguments: Callable[[argparse.ArgumentParser], None]
     run: Callable[[argparse.Namespace], int]
+
+
+def _add_completion_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = 'Example, for your ~/.bashrc: eval "$(raftctl completion bash)"'
+    parser.add_argument("shell", choices=shtab.SUPPORTED_SHELLS, help="the shell that you use")
+
+
+def _completion(options: argparse.Namespace) -> int:
+    print(shtab.complete(_make_parser(), options.shell))
+    return 0
 
 
 COMMANDS = (
@@ -51,19 +62,16 @@ COMMANDS = (
     Command("verify", "check a stopped server's data for damage", offline.add_verify_arguments, offline.verify),
     Command("log", "print the log entries of a stopped server", offline.add_log_arguments, offline.log),
     Command("user", "list, add, change or remove users", user.add_arguments, user.run),
+    Command("init", "write the configuration of a new cluster", init.add_arguments, init.run),
     Command("certs", "make certificates to encrypt a cluster", certs.add_arguments, certs.run),
     Command("dev", "run a test cluster on this machine", dev.add_arguments, dev.run),
     Command("manhole-password", "set a password for telnet", manhole_password.add_arguments, manhole_password.run),
     Command("simulate", "test simulated clusters under faults", simulate.add_arguments, simulate.run),
+    Command("completion", "print a script for tab completion in a shell", _add_completion_arguments, _completion),
 )
 
 
-def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
-    """
-    Parse the command line. The result's `run` runs the command.
-
-    :raises SystemExit: the command line is wrong (status 2, for `health` 3), or asks for help (status 0).
-    """
+def _make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="raftctl",
         description="Operate a txraft cluster: check its health, change its members, back it up.",
@@ -76,8 +84,17 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         subparser = commands.add_parser(command.name, help=command.help, description=description)
         command.add_arguments(subparser)
         subparser.set_defaults(run=command.run)
+    return parser
+
+
+def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """
+    Parse the command line. The result's `run` runs the command.
+
+    :raises SystemExit: the command line is wrong (status 2, for `health` 3), or asks for help (status 0).
+    """
     try:
-        return parser.parse_args(arguments)
+        return _make_parser().parse_args(arguments)
     except SystemExit as end:
         # For a monitor, 2 would mean that the cluster is unavailable.
         if end.code and [*(sys.argv[1:] if arguments is None else arguments)][:1] == ["health"]:

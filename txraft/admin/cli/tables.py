@@ -123,6 +123,8 @@ def status(found: Answer) -> list[str]:
     # Servers of earlier releases don't compare.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
+    if found.get("refused_names"):
+        pairs.append(("locked out", ", ".join(found["refused_names"])))
     if snapshots["taking"]["failure"]:
         pairs.append(("snapshot failed", snapshots["taking"]["failure"]))
     if found["failure"]:

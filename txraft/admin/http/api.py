@@ -70,6 +70,7 @@ _STATUS = closed_object(
         "members": _MEMBERS,
         "incarnation": {"type": "integer"},
         "uptime_s": {"type": "number"},
+        "refused_names": {"type": "array", "items": {"type": "string"}, "description": "The names in refused.txt."},
         "verdict": schema_of(Verdict),
         "hand_over_to": {**_TEXT_OR_NONE, "description": "The name of `transfer_to` in release 0.1."},
     }

@@ -15,7 +15,6 @@ import base64
 import binascii
 import hashlib
 import hmac
-import ipaddress
 from collections.abc import Callable
 from typing import Any
 
@@ -25,7 +24,7 @@ from twisted.web.http import Request
 from txraft.admin.private_files import read_private
 from txraft.admin.problems import Forbidden, Unauthorized
 from txraft.errors import ConfigError
-from txraft.net.addresses import parse_address
+from txraft.net.addresses import is_ip_address, parse_address
 from txraft.net.tcp import certificate_of
 
 MIN_TOKEN_BYTES = 16
@@ -106,7 +105,7 @@ class Gate:
         except ValueError:
             return False
         # An attacker can't point an IP address elsewhere.
-        return name == "localhost" or name in self.host_names or _is_ip_address(name)
+        return name == "localhost" or name in self.host_names or is_ip_address(name)
 
 
 def _names_in(certificate: Any) -> tuple[str, list[str]]:
@@ -126,14 +125,6 @@ def _refusal(certificate: Any) -> Forbidden | Unauthorized:
         advice = "use an operator's certificate: `raftctl certs --operator NAME`"
         return Forbidden(f"{server_ids[0]} isn't a member of this cluster; {advice}")
     return Unauthorized("the certificate isn't an operator's, and the token is missing or wrong")
-
-
-def _is_ip_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
 
 
 def is_same(secret: bytes, claimed: bytes) -> bool:

@@ -1,0 +1,99 @@
+"""The first minute: `raftctl init`, which cluster a plain `raftctl` finds, and shell completion."""
+
+from __future__ import annotations
+
+import pathlib
+import socket
+
+import pytest
+from processes import free_base_port
+from twisted.internet import reactor
+
+from txraft.admin.cli import dev
+from txraft.admin.cli.connection import target_of
+from txraft.admin.cli.raftctl import main, parse
+from txraft.config.plugins import find_state_machine
+from txraft.tap import make_plan, make_server
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def checked(path):
+    """Return the configuration, if a server can be made of it."""
+    plan = make_plan(path)
+    make_server(plan, reactor)
+    return plan.config
+
+
+def test_without_servers_it_writes_a_cluster_of_one_and_never_overwrites_it(capsys):
+    assert main(["init", "--data-dir", "my data"]) == 0
+    config = checked("raft.conf")
+    assert (config.founders, pathlib.Path(config.data_dir).name) == (("127.0.0.1:29922",), "my data")
+    assert main(["init"]) == 1
+    assert "raft.conf exists" in capsys.readouterr().err
+    assert checked("raft.conf") == config
+
+
+def test_each_server_gets_the_same_list_and_a_certificate_of_its_own():
+    assert main(["init", "10.0.0.1,10.0.0.2", "10.0.0.3"]) == 0
+    for host in ("10.0.0.1", "10.0.0.2", "10.0.0.3"):
+        config = checked(f"{host}/raft.conf")
+        assert (config.server_id, config.admin_address) == (f"{host}:29922", f"{host}:29998")
+        assert config.founders == ("10.0.0.1:29922", "10.0.0.2:29922", "10.0.0.3:29922")
+    assert [str(path) for path in pathlib.Path().rglob("ca.key")] == ["certs/ca.key"]
+
+
+def test_a_later_server_waits_to_be_added_and_has_the_same_authority():
+    main(["init", "10.0.0.1"])
+    assert main(["init", "10.0.0.4"]) == 0
+    assert checked("10.0.0.4/raft.conf").founders == ()
+    assert pathlib.Path("10.0.0.4/tls/ca.pem").read_text() == pathlib.Path("10.0.0.1/tls/ca.pem").read_text()
+
+
+def test_servers_on_one_machine_share_no_port_and_no_data():
+    main(["init", "localhost:7001", "localhost:7002", "--data-dir", "/srv/raft"])
+    one, two = (checked(f"localhost_{port}/raft.conf") for port in (7001, 7002))
+    assert one.rpc_bind_ip == "0.0.0.0"
+    assert one.http_server_port != two.http_server_port
+    assert one.machine_options["kv_address"] != two.machine_options["kv_address"]
+    assert one.data_dir != two.data_dir
+
+
+def target(*arguments):
+    return target_of(parse(["status", *arguments]))
+
+
+def test_a_file_in_the_current_directory_counts_unless_a_server_is_named():
+    assert target().servers == ("localhost:29998",)
+    pathlib.Path("raft.conf").write_text("http_server_port=4000\ntls_dir=/tls\nstate_machine=not_imported:Bank")
+    assert (target().servers, target().tls_dir) == (("127.0.0.1:4000",), "/tls")
+    assert target("--server", "other").tls_dir is None
+
+
+def test_the_variables_of_a_container_count(monkeypatch):
+    monkeypatch.setenv("TXRAFT_HTTP_SERVER_PORT", "4000")
+    monkeypatch.setenv("TXRAFT_TLS_DIR", "/tls")
+    assert target().servers == ("127.0.0.1:4000",)
+    assert target("--server", "other").tls_dir == "/tls"
+
+
+def test_a_running_dev_cluster_counts_unless_the_server_of_the_file_runs():
+    *servers, other = dev.plan_servers("raft-dev", 4, free_base_port(4))
+    dev.write_configurations("raft-dev", servers, "kv", find_state_machine("kv"))
+    pathlib.Path("raft.conf").write_text(f"http_server_port={other.http_port}")
+    assert target().servers == (f"127.0.0.1:{other.http_port}",)
+    with socket.create_server(("127.0.0.1", servers[1].http_port)):
+        assert target().servers == (f"127.0.0.1:{servers[1].http_port}",)
+        with socket.create_server(("127.0.0.1", other.http_port)):
+            assert target().servers == (f"127.0.0.1:{other.http_port}",)
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+def test_completion_knows_commands_and_options(shell, capsys):
+    assert main(["completion", shell]) == 0
+    script = capsys.readouterr().out
+    assert "transfer" in script
+    assert "--tls-dir" in script
