@@ -357,6 +357,12 @@ class Config:
         "How long the state machine may apply commands before the server does other work, such as heartbeats. Lower it "
         "if heartbeats are late under heavy load.",
     )
+    check_percent: int = key(
+        whole(0, 50),
+        "2",
+        "How much of a server's time the comparison of replicas may take, in percent. Raise it to compare a large "
+        "state more often. With 0, only `raftctl check` compares. The leader's value counts.",
+    )
     max_command_bytes: int = key(
         size(1),
         "1 MiB",

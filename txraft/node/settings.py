@@ -48,7 +48,7 @@ class NodeSettings:
     snapshot_ratio: int = 4
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
-    check_percent: int = 0
+    check_percent: int = 2
 
     @property
     def tick_s(self) -> float:

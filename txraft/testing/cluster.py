@@ -136,6 +136,7 @@ class Cluster:
             lambda: self._wall_ms() + server.wall_shift_ms,
             FakeForker(server, rng),
         )
+        node.replicas.digester.cpu_s = server.clock.seconds
         server.node = node
         try:
             node.startService()

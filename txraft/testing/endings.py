@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from typing import Any
+
+from twisted.python.failure import Failure
 
 from txraft.core.change import DEPARTURE_TIMEOUTS, Change
 from txraft.core.cluster_id import has_epoch
 from txraft.core.invariants import require
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.errors import CheckRefused
 from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
+from txraft.node.comparison_status import EQUAL
 from txraft.node.node import MEET_FOUNDERS_S
+from txraft.node.replicas import PATIENCE_S
 from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.testing.arrivals import SLOW_SNAPSHOTS, Arrivals
 from txraft.testing.cluster import Cluster
@@ -29,6 +35,7 @@ PATIENCE = 2
 
 QUICK_WRITE_S = 0.01
 SUPERVISE_S = 0.05
+CHECKS = 50
 
 Ask = Callable[[RaftNode, tuple[str, ...], Callable[[bool], None]], None]
 
@@ -80,6 +87,7 @@ class Endings:
         cluster.run(self._election_s)
         self._require_agreement()
         self._require_stable_leader()
+        self._require_equal_replicas()
         self._require_removed_know()
         if self._draw_dispensable_follower() is None:
             self._add_all_servers()
@@ -116,6 +124,17 @@ class Endings:
         limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
         has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
         require(has_room, "a server did not find room for commands in time", limit_s, unready())
+
+    def _require_equal_replicas(self) -> None:
+        """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
+        outcomes: list[Any] = []
+        for _ in range(CHECKS):
+            outcomes.clear()
+            self._cluster.elect(self._leader_within_s).replicas.check().addBoth(outcomes.append)
+            require(self._cluster.run_until(lambda: bool(outcomes), 2 * PATIENCE_S), "a comparison did not end")
+            if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
+                return
+        require(False, "the replicas were not found equal", outcomes[0])
 
     def _require_stable_leader(self) -> None:
         """Without faults, no new election may begin."""

@@ -13,6 +13,7 @@ from zope.interface import alsoProvides, implementer
 from txraft.core.invariants import broken, require
 from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import (
+    IComparedMachine,
     IPreparedRestore,
     IRestoring,
     ISnapshotImage,
@@ -43,12 +44,17 @@ class Record:
     The commands and states of all state machines in one cluster.
 
     :ivar digests: digest of all commands and times up to each position. It must be the same on all servers.
+    :ivar compares: whether servers that start from now on compare their states.
+    :ivar skews: by server id, bytes that change the server's digest, as if its state differed. A rebuild removes them.
+        None: no test does that, so any alarm is a false one.
     :param new_machine: returns a new machine.
     :param judging: context manager that ends the run if an invariant is broken in its block.
     """
 
     def __init__(self, new_machine: Callable[[], Any], judging: Callable[[], AbstractContextManager[None]]) -> None:
         self.digests: dict[Position, bytes] = {}
+        self.compares = False
+        self.skews: dict[str, bytes] | None = None
         self._new_machine = new_machine
         self._judging = judging
         self._replaying: Any = None
@@ -153,6 +159,8 @@ class Witness:
     :ivar position: the last step.
     """
 
+    digest_method = "simulated"
+
     def __init__(
         self,
         server: Server,
@@ -174,6 +182,8 @@ class Witness:
 
     def __conform__(self, interface: object) -> object:
         """Let the node ask the machine itself for its versions."""
+        if interface is IComparedMachine:
+            return self if self._record.compares else None
         return IVersionedMachine(self._machine, None) if interface is IVersionedMachine else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
@@ -208,6 +218,14 @@ class Witness:
     def query(self, request: bytes) -> object:
         with self._judging():
             return self._machine.query(request)
+
+    def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """See `IComparedMachine`. A machine without that interface is compared by its snapshot."""
+        if self.snapshot_way is SnapshotWay.FORK:
+            progress(1 << 30)
+        own: Any = IComparedMachine(self._machine, None)
+        parts = {**own.digest(progress)} if own is not None else {"snapshot": _digest(self._machine.snapshot())}
+        return parts | {"skew": (self._record.skews or {}).get(self._server_id, b"")}
 
     def snapshot(self) -> Sequence[bytes]:
         is_small = self.snapshot_way is SnapshotWay.INLINE
@@ -247,7 +265,11 @@ class Witness:
         """Check a snapshot, and call `restore` to load it into the machine."""
         position = decoded(encoded)
         with self._judging():
-            is_newer = position >= self.position
+            node = self._server.node
+            is_rebuilt = node is not None and node.replicas.rebuild_index > 0
+            if is_rebuilt and self._record.skews:
+                self._record.skews.pop(self._server_id, None)
+            is_newer = position >= self.position or is_rebuilt
             require(is_newer, "restored from an older snapshot", self._server_id, position, self.position)
             self.position, self._digest = position, digest
             is_same = self._record.digests.get(position, b"") == digest

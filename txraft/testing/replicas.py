@@ -18,7 +18,7 @@ import attrs
 from zope.interface import alsoProvides, implementer
 
 from txraft.core.errors import InvariantBroken
-from txraft.interfaces import IStateMachine, ITimedStateMachine, IVersionedMachine
+from txraft.interfaces import IComparedMachine, IStateMachine, ITimedStateMachine, IVersionedMachine
 from txraft.testing.machine_truth import START, Position, decoded
 
 SHOWN_BYTES = 200
@@ -297,7 +297,9 @@ class Replica:
             alsoProvides(self, ITimedStateMachine)
 
     def __conform__(self, interface: object) -> object:
-        """Let the node ask the machine itself for its versions."""
+        """Let the node ask the machine itself for its versions and its digest."""
+        if interface is IComparedMachine:
+            return IComparedMachine(self.machine, None)
         return IVersionedMachine(self.machine, None) if interface is IVersionedMachine else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[Answered]:

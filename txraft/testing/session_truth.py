@@ -24,10 +24,13 @@ class TrueSessions:
         # A failed node may have stopped in the middle of a change.
         if node is None or node.raft is not raft or node.failure is not None or not raft.is_restored:
             return
+        findings = node.sessions.comparisons.of(node.identity.cluster_id)
         if raft.applied_index != self._checked_index and (
-            len(node.sessions) or node.sessions.users.is_used or self._record.tables
+            len(node.sessions) or node.sessions.users.is_used or findings or self._record.tables
         ):
             self._checked_index = raft.applied_index
+            alarms = findings.alarms if findings is not None and self._record.skews is None else None
+            self._record.require(not alarms, "the comparison of replicas has raised an alarm", alarms)
             # Don't take an image here: after that, sessions are copied on change, and bugs of changing them wouldn't
             # show.
             require_table(self._record, raft.applied_index, node.sessions.chunks(), self._server.server_id)

@@ -203,6 +203,7 @@ class Simulation:
             # Its data directory and its snapshots don't name the state machine, as those of earlier versions.
             self.cluster.servers[self.cluster.ids[-1]].machine_id = ""
         self.cluster.servers[self.cluster.ids[0]].is_old = options.seed % 8 == 1
+        self.cluster.record.compares = True
         self.coverage = Coverage(self.cluster)
         rng = random.Random(f"schedule {options.seed} {options.profile}")
         drawn = draw(rng, profile, self.cluster.ids, self.workload.draw)

@@ -9,7 +9,14 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txraft.core.snapshot import SnapshotMeta
-from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.interfaces import (
+    IPartialSnapshot,
+    ISnapshotArchive,
+    ISnapshotReader,
+    ISnapshotStore,
+    ISnapshotWriter,
+    Snapshot,
+)
 from txraft.storage.snapshot_file import BadSnapshot, Decoder
 from txraft.testing.disk import FakeDisk
 from txraft.testing.machine_truth import Record
@@ -38,7 +45,7 @@ def _decode(data: bytes) -> tuple[Snapshot, list[bytes], list[bytes]]:
     return Snapshot(decoder.meta, len(data), trailer.digest), [*decoder.sessions], chunks
 
 
-@implementer(ISnapshotStore)
+@implementer(ISnapshotStore, ISnapshotArchive)
 class TrueSnapshots:
     """
     Wraps a snapshot store, and checks that its snapshots are durable, complete, and match the log.
@@ -72,7 +79,8 @@ class TrueSnapshots:
         self._record.require(holds, what, self._server_id, *facts)
 
     def _names(self, ending: str) -> list[str]:
-        return [name for name in self._disk.file_names(DIRECTORY + "/") if name.endswith(ending)]
+        names = self._disk.file_names(DIRECTORY + "/")
+        return [name for name in names if name.endswith(ending) and name.rpartition("/")[0] == DIRECTORY]
 
     def opening(self) -> None:
         """Note leftovers of the previous process, before the store opens."""
@@ -163,6 +171,10 @@ class TrueSnapshots:
     def check(self, snapshot: Snapshot) -> Deferred[bool]:
         checked: Deferred[bool] = self._store.check(snapshot)
         return checked
+
+    def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
+        aside: Deferred[ISnapshotStore] = ISnapshotArchive(self._store).set_aside(name, index)
+        return aside
 
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         def received(partial: IPartialSnapshot) -> IPartialSnapshot:

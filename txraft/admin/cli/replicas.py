@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from txraft.admin.cli import connection, tables
-from txraft.admin.cli.membership import server_id
+from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient
 
