@@ -177,7 +177,7 @@ class Leader(Role):
         if message.match_index > self.raft.log.last_index or message.round > self.reads.round:
             raise InvalidMessage(f"{sender} acknowledges what this leader never sent: {message}")
         progress.heard(message.round)
-        progress.lacks_room = message.lacks_room
+        progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
         if message.refused:
             agree_index, _ = self.raft.log.conflict_hint(message.hint_index, message.hint_term)
             progress.refused(message.prev_log_index, agree_index)

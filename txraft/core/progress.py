@@ -31,6 +31,7 @@ class Progress:
 
     __slots__ = (
         "_in_flight",
+        "apply_ns",
         "awaited_index",
         "confirmed_round",
         "first_round",
@@ -67,6 +68,8 @@ class Progress:
         """Whether the peer has answered since the leader last checked its quorum."""
         self.lacks_room = False
         """Whether the peer would refuse commands if it led, by its last answer."""
+        self.apply_ns = 0
+        """How long the peer's state machine needs for a command, by its last answer; 0 if unknown."""
         self.silent_ticks = 0
         """Ticks since the peer's last answer, or since the leadership began."""
         self.stalled_ticks = 0

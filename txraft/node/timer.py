@@ -3,6 +3,7 @@ Time for state machines: when their timers are due.
 
 A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
 command when a timer is due, the leader appends an entry without a command.
+It also does so once a minute while a timer is set.
 """
 
 from __future__ import annotations
@@ -18,6 +19,13 @@ from txraft.node.state import State
 RETRY_MS = 1000
 """If a machine's timer is still due after `advance`, which is a mistake, the next entry comes after this time."""
 
+MAX_SILENCE_MS = 60_000
+"""
+While a timer is set, the log tells the time at least this often.
+
+After a restart of all servers, time goes on from the last entry. So no timer is later than this because of that.
+"""
+
 
 def check_timer(raft: Raft, state: State) -> None:
     """If this server leads, append an entry if the machine's timer is due. Call this after each tick."""
@@ -32,7 +40,10 @@ def check_timer(raft: Raft, state: State) -> None:
 
 def _needs_entry(raft: Raft, state: State) -> bool:
     log, last_ms, due_ms = raft.log, raft.log.last_elapsed_ms, state.next_timer_ms
-    if due_ms is None or due_ms > raft.elapsed_ms:
+    if due_ms is None:
+        return False
+    due_ms = min(due_ms, last_ms + MAX_SILENCE_MS)
+    if due_ms > raft.elapsed_ms:
         return False
     if last_ms < due_ms:
         return True
