@@ -240,6 +240,25 @@ class IStateMachinePlugin(IPlugin):
         """
 
 
+class ISlicedMachine(Interface):
+    """
+    A state machine whose commands differ much in cost. Implement it in addition to `IStateMachine`.
+
+    The server sizes each call of `apply` by the speed of the last one. So many slow commands after quick ones delay
+    heartbeats. A machine with this interface stops by itself when its time is over. Commands of sessions still come
+    through `apply`.
+    """
+
+    def apply_until(
+        first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
+    ) -> Sequence[object]:
+        """
+        Do what `apply` does, but stop after a command if `is_late()`. Return the results up to there, at least one.
+
+        The other commands come with the next call. `is_late` differs between servers, so nothing else may depend on it.
+        """
+
+
 class IVersionedMachine(Interface):
     """
     A state machine that can be upgraded on one server after the other. Implement it in addition to `IStateMachine`.

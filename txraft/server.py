@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, cast
 
 from twisted.application.service import MultiService, Service
+from twisted.internet import tcp
 from twisted.internet.defer import Deferred, execute, gatherResults
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
@@ -25,16 +26,15 @@ from zope.interface import implementer
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
+from txraft.node.memory import check_memory
+from txraft.node.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.open_files import LimitedFactory, Peers
 from txraft.supervision import notify
 
 log = Logger()
 
-SKIP_ADVICE = (
-    "If every server stops there, correct the state machine, or leave the entry out with "
-    "`raftctl recover --skip-failing`"
-)
-"""What to do about a `MachineError`. docs/troubleshoot.md has the details."""
+BACKLOG = 4096
+"""How many new connections wait at a port while the server is busy. The system may allow fewer (`somaxconn`)."""
 
 OTHERS_START_S = 2.0
 """How long the other servers of a new cluster may need to start."""
@@ -238,6 +238,9 @@ class FrontEnd(Part):
         super()._try(lambda: self._start_checked(start, before))
         for port in self._listening() - before:
             self._reactor.removeReader(port)
+            # Twisted's default is 50. Listening again changes only that.
+            if isinstance(port, tcp.Port):
+                cast(Any, port).socket.listen(BACKLOG)
             port.factory = LimitedFactory(self._secure(port.factory), Peers.CLIENTS)
             self._ports.append(port)
 
@@ -268,6 +271,22 @@ class FrontEnd(Part):
         for port in self._ports:
             self._reactor.addReader(port)
         self.accepting.callback(None)
+
+
+class DeathWatch(Service):
+    """Says why the process may die: at an entry of the log, or for lack of memory. It must start after the node."""
+
+    def __init__(self, node: RaftNode, data_dir: str) -> None:
+        self._node = node
+        self._data_dir = data_dir
+        node.checks.append(check_memory)
+
+    def startService(self) -> None:
+        """Watch the replay of the log, and log where the last one has ended."""
+        super().startService()
+        raft = self._node.live_raft()
+        if raft is not None and raft.applied_index < raft.log.last_index:
+            self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index)
 
 
 class FileCheck(Service):
@@ -343,7 +362,7 @@ class ReservedPort(Service):
         """
         try:
             family, *_, address = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)[0]
-            self._socket = socket.create_server(address, family=family, backlog=50)
+            self._socket = socket.create_server(address, family=family, backlog=BACKLOG)
         except OSError as error:
             # The message of create_server repeats the address. Its context has the original error without it.
             raise CannotListenError(self._host, self._port, error.__context__ or error) from error

@@ -52,7 +52,7 @@ from txraft.node.settings import NodeSettings
 from txraft.open_files import Peers, raise_open_files_limit
 from txraft.plain_ports import PlainPorts
 from txraft.renewal import Renewal
-from txraft.server import FileCheck, FrontEnd, Greeting, Part, ReservedPort, ServerProcess, unchanged
+from txraft.server import DeathWatch, FileCheck, FrontEnd, Greeting, Part, ReservedPort, ServerProcess, unchanged
 from txraft.signals import Reload, handle_signals, open_log
 from txraft.storage.writer import WriterThread
 from txraft.supervision import remove_stale_pid_file
@@ -265,6 +265,7 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         *((port, key) for port, _, key in manholes),
         *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
         (node, "data_dir"),
+        (DeathWatch(node, config.data_dir), "data_dir"),
         (Monitor(operations.health, operations.history, reactor), "data_dir"),
         (FileCheck(reactor, node), "data_dir"),
         (renewal, "tls_dir"),

@@ -162,7 +162,7 @@ class RaftNode(Service):
         self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
         self._state = state = State(machine, self.sessions)
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
-        self._applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
+        self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
         self.snapshots = SnapshotKeeper(self, state, log_store, transport, clock, forker, settings.for_taking())
         self.replicas = Replicas(self, state, log_store.snapshots, transport, clock, forker)
@@ -821,7 +821,7 @@ class RaftNode(Service):
         if not self._can_apply(raft):
             return
         deadline = self._clock.seconds() + self.settings.apply_slice_ms / 1000
-        self._applier.apply_until(raft, self._apply_index, deadline)
+        self.applier.apply_until(raft, self._apply_index, deadline)
         self._reads.answer(raft.applied_index, self.query, lambda: self._clock.seconds() >= deadline)
         if self._can_apply(raft):
             self.arm_flush()

@@ -21,6 +21,7 @@ from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
 from txraft.interfaces import (
     IPreparedRestore,
+    ISlicedMachine,
     ISnapshotReader,
     ISnapshotStore,
     IStateMachine,
@@ -28,6 +29,7 @@ from txraft.interfaces import (
     Snapshot,
 )
 from txraft.node.pending import Proposals
+from txraft.node.replay_watch import ReplayWatch
 from txraft.sessions import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
 from txraft.users import UserChange
 
@@ -58,6 +60,7 @@ class State:
         context = copy_context()
         context.run(setcontext, getcontext().copy())
         self.run = context.run
+        self._is_sliced = ISlicedMachine.providedBy(machine)
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
 
     @property
@@ -65,12 +68,13 @@ class State:
         """See `ITimedStateMachine`. None: the machine has no timer."""
         return None if self._timed is None else self._timed.next_timer_ms
 
-    def apply(self, run: EntryRun) -> Sequence[object]:
+    def apply(self, run: EntryRun, is_late: Callable[[], bool] | None = None) -> Sequence[object]:
         """
         Apply committed entries. Return one result for each, or nothing for entries that no client waits for.
 
         The result for a client of a session may be a `Failure`.
 
+        :param is_late: with it, an `ISlicedMachine` may apply only the first commands. Then there are fewer results.
         :raises MachineError: the machine raised, or broke its contract, at the entries in the message.
         :raises WrongVersion: see `IVersionedMachine`.
         :raises FatalError: an entry of a session can't be decoded. A later version may have written it.
@@ -79,7 +83,9 @@ class State:
             self._advance(run)
         if run.kind is EntryKind.COMMAND:
             self._comparisons.is_stale = True
-            return self._apply_commands(run.first_index, run.commands, run.time_ms)
+            return self._apply_commands(
+                run.first_index, run.commands, run.time_ms, is_late if self._is_sliced else None
+            )
         if run.kind is EntryKind.SESSION:
             self._comparisons.is_stale = True
             return self._apply_session_entries(run)
@@ -103,16 +109,24 @@ class State:
             where = f"in advance() at entry {run.first_index}"
             raise MachineError(f"the state machine raised {type(error).__name__} {where}") from error
 
-    def _apply_commands(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
+    def _apply_commands(
+        self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool] | None = None
+    ) -> Sequence[object]:
+        machine: Any = self.machine
+        results: Sequence[object]
         try:
-            results: Sequence[object] = self.run(self.machine.apply, first_index, commands, time_ms)
+            if is_late is None:
+                results = self.run(machine.apply, first_index, commands, time_ms)
+            else:
+                results = self.run(machine.apply_until, first_index, commands, time_ms, is_late)
         except WrongVersion:
             raise
         except BaseException as error:
             # Also SystemExit, which argparse raises for a wrong command. The reactor would log it and go on.
             where = _entries(first_index, commands)
             raise MachineError(f"the state machine raised {type(error).__name__} at {where}") from error
-        if not isinstance(results, Sequence) or len(results) != len(commands):
+        least = len(commands) if is_late is None else 1
+        if not isinstance(results, Sequence) or not least <= len(results) <= len(commands):
             where = _entries(first_index, commands)
             raise MachineError(f"the state machine did not give one result for each command at {where}")
         return results
@@ -170,6 +184,8 @@ class Applier:
     Gives committed entries to the state, and the results to the proposals that wait for them.
 
     It learns how fast the state is, and so how many entries fit into a slice.
+
+    :ivar watch: marks the entries of the replay after a start. None: there is none, or it is over.
     """
 
     def __init__(
@@ -190,6 +206,7 @@ class Applier:
         self._clock = clock
         self._slice_s = slice_s
         self._chunk = FIRST_CHUNK
+        self.watch: ReplayWatch | None = None
 
     def apply_until(self, raft: Raft, index: int, deadline: float) -> None:
         """
@@ -198,11 +215,21 @@ class Applier:
         :param deadline: in seconds of the clock.
         :raises FatalError: see `State.apply`.
         """
+        seconds_now = self._clock.seconds
+
+        def is_late() -> bool:
+            return seconds_now() >= deadline
+
         while raft.applied_index < index:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
+            if self.watch is not None:
+                stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)
             for run in raft.log.runs(raft.applied_index + 1, stop_index):
                 began = self._clock.seconds()
-                results = self._state.apply(run)
+                results = self._apply(run, is_late)
+                is_cut = 0 < len(results) < len(run.commands)
+                if is_cut:
+                    run = run.before(run.first_index + len(results))
                 if results and run.kind is not EntryKind.CHECK:
                     seconds = self._clock.seconds() - began
                     self._adapt(len(results), seconds)
@@ -211,8 +238,20 @@ class Applier:
                 self._on_applied(raft, run)
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)
-                if self._clock.seconds() >= deadline:
+                if is_cut or is_late():
                     return
+
+    def _apply(self, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
+        watch = self.watch
+        if watch is None:
+            return self._state.apply(run, is_late)
+        watch.begin(run.first_index, run.last_index)
+        results = self._state.apply(run, is_late)
+        watch.end()
+        if run.last_index >= watch.last_index:
+            watch.close()
+            self.watch = None
+        return results
 
     def _adapt(self, count: int, seconds: float) -> None:
         """Choose the next chunk so that it takes half a slice, if it is as fast as the last run."""

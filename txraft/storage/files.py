@@ -146,6 +146,25 @@ def as_storage_error(path: str, call: str) -> Iterator[None]:
         raise storage_error(path, call, error.errno or 0, error.strerror or str(error)) from error
 
 
+def sync(descriptor: int, is_data_only: bool = False) -> None:
+    """
+    Make a file durable. With `is_data_only`, its times may be lost.
+
+    :raises OSError: the data may be lost.
+    """
+    # On macOS, `fsync` leaves the data in the disk's cache.
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            # Some file systems, such as SMB, lack the call. After any other error, `fsync` would hide a loss.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+        else:
+            return
+    (os.fdatasync if is_data_only and hasattr(os, "fdatasync") else os.fsync)(descriptor)
+
+
 @implementer(IFileSystem)
 class FileSystem:
     """The operating system's files. Files get mode 0600 and directories 0700, whatever the umask is."""
@@ -242,18 +261,17 @@ class FileSystem:
 
     def fdatasync(self, handle: OpenFile) -> None:
         with as_storage_error(handle.path, "fdatasync"):
-            # macOS has only `fsync`.
-            (os.fdatasync if hasattr(os, "fdatasync") else os.fsync)(handle.descriptor)
+            sync(handle.descriptor, is_data_only=True)
 
     def fsync(self, handle: OpenFile) -> None:
         with as_storage_error(handle.path, "fsync"):
-            os.fsync(handle.descriptor)
+            sync(handle.descriptor)
 
     def fsync_directory(self, path: str) -> None:
         with as_storage_error(path, "fsync"):
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(descriptor)
+                sync(descriptor)
             finally:
                 os.close(descriptor)
 

@@ -1,0 +1,102 @@
+"""
+Finds the entry at which a server dies again and again.
+
+A process that is killed, or crashes in C code, can't log why. But after its restart it applies the same entries again.
+During that replay, a small file says which entries the state machine has at the moment. The next start reads it.
+After the replay the file is removed, so a running server pays nothing.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from struct import Struct
+
+from twisted.logger import Logger
+
+FILE_NAME = "replaying"
+
+SKIP_ADVICE = (
+    "If every server stops there, correct the state machine, or leave the entry out with "
+    "`raftctl recover --skip-failing`"
+)
+"""What to do about an entry that stops the server. docs/troubleshoot.md has the details."""
+
+LAST_ENTRIES = 1000
+"""So many entries at the end of the log are replayed one by one. An entry that has killed all servers is near there."""
+
+_MARK = Struct(">QQQ")  # first index, last index, how many starts will have ended there
+
+
+class ReplayWatch:
+    """
+    Marks the entries that are being applied, up to `last_index`. Errors of the disk are ignored.
+
+    The file isn't synced, as it only has to outlive the process.
+
+    :param directory: the data directory, which this process has locked.
+    :param last_index: the end of the log at the start.
+    """
+
+    _log = Logger()
+
+    def __init__(self, directory: str, last_index: int) -> None:
+        self.last_index = last_index
+        self._path = os.path.join(directory, FILE_NAME)
+        self._descriptor: int | None = None
+        first, last, self._deaths = self._read()
+        self._suspects = range(first, min(last, last_index) + 1) if first else range(0)
+        if self._suspects:
+            self._tell(first, last)
+
+    def _read(self) -> tuple[int, ...]:
+        with suppress(OSError), open(self._path, "rb") as file:
+            if len(data := file.read(_MARK.size)) == _MARK.size:
+                return _MARK.unpack(data)
+        return 0, 0, 0
+
+    def _tell(self, first: int, last: int) -> None:
+        if first < last:
+            self._log.warn(
+                "the last start of this server ended while the state machine applied entries {first} to {last}; "
+                "it applies them one by one now, so that the next start can name the entry",
+                first=first,
+                last=last,
+            )
+            return
+        self._log.error(
+            "{starts} of this server ended while the state machine applied entry {index}: it failed, crashed, ran out "
+            "of memory or was killed there. {advice}",
+            starts="the last start" if self._deaths < 2 else f"the last {self._deaths} starts",
+            index=first,
+            advice=SKIP_ADVICE,
+        )
+
+    def stop_index(self, first_index: int, stop_index: int) -> int:
+        """Return where a run must stop that would be `[first_index, stop_index)`. Some entries must be alone."""
+        for alone in (self._suspects, range(self.last_index - LAST_ENTRIES + 1, self.last_index + 1)):
+            if alone and first_index < alone.stop:
+                stop_index = min(stop_index, max(alone.start, first_index + 1))
+        return stop_index
+
+    def begin(self, first_index: int, last_index: int) -> None:
+        """The state machine gets these entries now."""
+        self._write(first_index, last_index, self._deaths + 1 if first_index in self._suspects else 1)
+
+    def end(self) -> None:
+        """The state machine has returned."""
+        self._write(0, 0, 0)
+
+    def _write(self, *mark: int) -> None:
+        with suppress(OSError):
+            if self._descriptor is None:
+                self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            os.pwrite(self._descriptor, _MARK.pack(*mark), 0)
+
+    def close(self) -> None:
+        """Remove the file. Call this when the replay is over."""
+        with suppress(OSError):
+            if self._descriptor is not None:
+                os.close(self._descriptor)
+            os.unlink(self._path)
+        self._descriptor = None
