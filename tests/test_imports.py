@@ -119,7 +119,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.sessions",
         "txraft.users",
     ),
-    "txraft.typed": ("txraft.typed", "txraft.interfaces", "txraft.errors"),
+    "txraft.typed": ("txraft.typed", "txraft.core.levels", "txraft.interfaces", "txraft.errors"),
     "txraft.kv": (
         "txraft.kv",
         "txraft.interfaces",

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from txraft import Machine, command, query
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import CommandFailed
 from txraft.typed.calls import decode_outcome, encode_call
 from txraft.typed.encoding import Codec, StateCodec
@@ -97,11 +98,10 @@ class Auction(Machine):
         return self.now
 
 
-def founded(machine: type[Machine]) -> TypedStateMachine:
-    """A replica whose version is in force."""
+def founded(machine: type[Machine], level: Level = CURRENT) -> TypedStateMachine:
+    """A replica whose version is in force, in a cluster whose members all have this level."""
     replica = TypedStateMachine(machine)
-    assert replica.upgrade is not None
-    replica.apply(1, [replica.upgrade], 0)
+    replica.apply(1, [replica.next_upgrade(level, True)], 0)
     return replica
 
 
@@ -294,7 +294,7 @@ class Count(Machine):
 
 
 def test_long_integers_of_earlier_versions_can_be_read() -> None:
-    machine = founded(Count)
+    machine = founded(Count, Level.V0_2)
     call(machine, 2, Count.set, 7)
     head, _ = machine.snapshot()
     machine.restore([head, b'\xc1{"value":123456789012345678901234567890}'])
@@ -428,8 +428,8 @@ class Orders(Machine):
         return len(self.orders)
 
 
-def test_no_snapshot_is_taken_of_an_object_that_a_restart_would_change() -> None:
-    machine = founded(Orders)
+def test_no_snapshot_for_release_0_2_is_taken_of_an_object_that_a_restart_would_change() -> None:
+    machine = founded(Orders, Level.V0_2)
     machine.machine.orders = [Order(0)]
     assert machine.snapshot()
     machine.machine.orders.append(Order(5))
@@ -437,10 +437,10 @@ def test_no_snapshot_is_taken_of_an_object_that_a_restart_would_change() -> None
         machine.snapshot()
 
 
-def test_no_snapshot_is_taken_that_nobody_could_restore() -> None:
-    machine = founded(Auction)
+def test_no_snapshot_is_taken_that_release_0_2_could_not_restore() -> None:
+    machine = founded(Auction, Level.V0_2)
     call(machine, 1, Auction.break_state)
-    with pytest.raises(ValueError, match=r"Expected `str`, got `int` - at `\$.title`"):
+    with pytest.raises(ValueError, match=r"Auction.title has the int 5: Expected `str`, got `int`.* Or upgrade txraft"):
         machine.snapshot()
 
 
@@ -459,9 +459,13 @@ class Shelf(Machine):
 @pytest.mark.parametrize(
     ("name", "value", "why"),
     [
-        ("things", [{"a": Bid("ann", 1)}], "Shelf.things has a Bid, which would be a dict after a restart; declare"),
-        ("things", [("ann", 1)], "Shelf.things has a tuple, which would be a list"),
-        ("counts", collections.Counter("ab"), "Shelf.counts has a Counter, which would be a dict"),
+        (
+            "things",
+            [{"a": Bid("ann", 1)}],
+            "Shelf.things has the Bid .*, which would be a dict after a restart; declare",
+        ),
+        ("things", [("ann", 1)], "Shelf.things has the tuple .*, which would be a list"),
+        ("counts", collections.Counter("ab"), "Shelf.counts has the Counter .*, which would be a dict"),
         (
             "since",
             {"a": datetime.datetime(2026, 1, 1, tzinfo=datetime.timezone(datetime.timedelta(hours=2)))},
@@ -469,9 +473,9 @@ class Shelf(Machine):
         ),
     ],
 )
-def test_no_snapshot_is_taken_that_would_change_the_state(name: str, value: Any, why: str) -> None:
+def test_no_snapshot_for_release_0_2_is_taken_that_would_change_the_state(name: str, value: Any, why: str) -> None:
     """Else commands could do something else on the servers that have restarted."""
-    machine = founded(Shelf)
+    machine = founded(Shelf, Level.V0_2)
     setattr(machine.machine, name, value)
     with pytest.raises(ValueError, match=why):
         machine.snapshot()

@@ -7,7 +7,7 @@ turn of the reactor, so that nothing is applied between the two.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
-from txraft.interfaces import ISnapshotImage, ISnapshotStore, ISnapshotWriter, Snapshot, SnapshotWay
+from txraft.interfaces import ISnapshotImage, ISnapshotStore, ISnapshotWriter, IStreamedSnapshot, Snapshot, SnapshotWay
 from txraft.node.forking import IForker
 from txraft.node.state import State
 
@@ -33,6 +33,12 @@ URGENT_RETRY_S = 1.0
 """
 The same while the log is at its limit, so that commands are refused. If the failed attempt took longer than this, its
 duration counts instead, up to `RETRY_S`.
+"""
+
+REPAIR_SHARE = 64
+"""
+If the machine refuses a snapshot, only a command can repair its state. So after each refusal, the log may grow beyond
+its limit by `snapshot_log_bytes` divided by this.
 """
 
 
@@ -68,7 +74,11 @@ class TakingStatus:
 
 
 class SnapshotTaker:
-    """Takes snapshots of one server's state, one at a time."""
+    """
+    Takes snapshots of one server's state, one at a time.
+
+    :ivar holds_state: whether a snapshot is being read from the living state. Nothing may be applied then.
+    """
 
     _log = Logger()
 
@@ -88,6 +98,9 @@ class SnapshotTaker:
         self._machine = state.machine
         # Any: mypy can't see that `providedBy` has checked the type.
         self._image: Any = state.machine if ISnapshotImage.providedBy(state.machine) else None
+        self._stream: Any = state.machine if IStreamedSnapshot.providedBy(state.machine) else None
+        self.holds_state = False
+        self._log_bytes = self._repair_bytes = 0
         self._sessions = state.sessions
         self._store = store
         self._describe = describe
@@ -115,6 +128,7 @@ class SnapshotTaker:
         :param log_bytes: the size of the log after the newest snapshot.
         :param is_missing: whether a snapshot was lost that other servers may need. Then the log's size doesn't matter.
         """
+        self._log_bytes = log_bytes
         if self._running is not None or self._is_stopped:
             return False
         # The first conditions are cheap and mostly decide. This is called at every flush.
@@ -131,7 +145,7 @@ class SnapshotTaker:
 
     def limit_bytes(self) -> int:
         """Return how large the log after the newest snapshot may become. At that size commands are refused."""
-        return self._settings.snapshot_log_limit * self._due_bytes()
+        return max(self._settings.snapshot_log_limit * self._due_bytes(), self._repair_bytes)
 
     def _due_bytes(self) -> int:
         kept = self._store.kept()
@@ -188,7 +202,7 @@ class SnapshotTaker:
 
     async def _take_somehow(self) -> Snapshot:
         way = SnapshotWay.FORK if self._image is None else self._image.snapshot_way
-        instead = SnapshotWay.INLINE if self._image is None else SnapshotWay.INCREMENTAL
+        instead = SnapshotWay.INLINE if self._image is None and self._stream is None else SnapshotWay.INCREMENTAL
         if way is SnapshotWay.FORK and self._forker is not None:
             try:
                 return await self._take(way)
@@ -211,7 +225,8 @@ class SnapshotTaker:
                 return await self._by_fork(writer)
             started = self._clock.seconds()
             sessions = self._sessions.image()
-            chunks = self._image.image() if way is SnapshotWay.INCREMENTAL else self._machine.snapshot()
+            chunks = self._chunks() if way is SnapshotWay.INCREMENTAL else self._machine.snapshot()
+            self.holds_state = way is SnapshotWay.INCREMENTAL and self._image is None
             writes = chain(
                 (partial(writer.write_sessions, chunk) for chunk in sessions),
                 (partial(writer.write, chunk) for chunk in chunks),
@@ -220,11 +235,20 @@ class SnapshotTaker:
         except Exception:  # This includes `CancelledError`.
             await writer.abort()
             raise
+        finally:
+            self.holds_state = False
+
+    def _chunks(self) -> Iterable[bytes]:
+        chunks: Iterable[bytes]
+        if self._image is not None:
+            chunks = self._image.image()
+        else:
+            chunks = self._machine.snapshot() if self._stream is None else self._stream.chunks()
+        return chunks
 
     async def _by_fork(self, writer: ISnapshotWriter) -> Snapshot:
         def write(alive: Callable[[], None]) -> None:
-            chunks = self._machine.snapshot() if self._image is None else self._image.image()
-            writer.write_here(self._sessions.chunks(), chunks, alive)
+            writer.write_here(self._sessions.chunks(), self._chunks(), alive)
 
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
@@ -268,7 +292,7 @@ class SnapshotTaker:
             way=self._way.value if self._way else "",
             stall=self._stall_s * 1000,
         )
-        self._retry_at = None
+        self._retry_at, self._repair_bytes = None, 0
         self._last = TakingStatus("", snapshot.meta.last_index, seconds, self._stall_s, self._last.taken + 1, "")
         self._end(snapshot)
 
@@ -276,6 +300,8 @@ class SnapshotTaker:
         why = failure.getErrorMessage()
         if not self._is_stopped:
             self._log.error("no snapshot was taken: {why}", why=why)
+        if not failure.check(StorageError, MemoryError):
+            self._repair_bytes = self._log_bytes + 1 + self._settings.snapshot_log_bytes // REPAIR_SHARE
         now = self._clock.seconds()
         self._retry_at = now + RETRY_S
         self._urgent_retry_at = now + min(max(URGENT_RETRY_S, now - self._started), RETRY_S)

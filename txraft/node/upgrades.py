@@ -15,7 +15,7 @@ from txraft.core.levels import CURRENT, Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_id, machine_name, machine_version
 from txraft.core.raft import Raft
-from txraft.interfaces import ITransport, IVersionedMachine
+from txraft.interfaces import ILeveledMachine, ITransport, IVersionedMachine
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode
@@ -27,9 +27,11 @@ class Upgrades:
     def __init__(self, node: RaftNode, transport: ITransport) -> None:
         self._node = node
         self._machine: Any = IVersionedMachine(node.machine, None)
+        self._is_leveled = ILeveledMachine.providedBy(self._machine)
         self._transport = transport
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
+        self._version_proposer: Leader | None = None
         self._leader: Leader | None = None
         self._earlier_index = 0
         """The end of the log when `_leader` began to lead; 0 if there was no command in it."""
@@ -84,24 +86,32 @@ class Upgrades:
         if leader.reconfiguration.catching_up:
             leader.reconfiguration.unfit = self._unfit(leader)
         upgrade = self._machine.upgrade
-        if upgrade is None or self._proposed == (leader, upgrade):
+        if upgrade is not None and not self._may_change_version(leader):
+            upgrade = None
+        with_version = upgrade is not None
+        if self._is_leveled and (with_version or self._machine.version_in_force):
+            upgrade = self._machine.next_upgrade(CURRENT if self.all_know(CURRENT) else Level.V0_2, with_version)
+        if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
             return
+        # Without a reservation, because it must not come after a client's command that has one.
+        leader.append_unreserved(EntryKind.COMMAND, upgrade)
+        self._proposed = leader, upgrade
+        if with_version:
+            self._version_proposer = leader
+
+    def _may_change_version(self, leader: Leader) -> bool:
+        raft = leader.raft
         if leader is not self._leader:
             self._leader, self._earlier_index = leader, raft.log.last_index if raft.log.has_commands() else 0
         if self._machine.version_in_force:
-            must_wait = bool(self.missing(raft))
-        else:
-            # The log may put a version in force that this machine has yet to learn of.
-            must_wait = raft.applied_index < self._earlier_index
-        if not must_wait and leader.reconfiguration.transfer_to is None:
-            # Without a reservation, because it must not come after a client's command that has one.
-            leader.append_unreserved(EntryKind.COMMAND, upgrade)
-            self._proposed = leader, upgrade
+            return not self.missing(raft)
+        # The log may put a version in force that this machine has yet to learn of.
+        return raft.applied_index >= self._earlier_index
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
         own = self._node.identity.machine
-        is_own = self._proposed is not None and self._proposed[0] is leader
+        is_own = self._version_proposer is leader
         needed = machine_version(own) if is_own else self._machine.version_in_force
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {

@@ -22,6 +22,7 @@ from txraft.testing.replicas import Answered, Chronicle, MachineBroken, Replica
 from txraft.testing.workload import Outcomes
 from txraft.typed.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
+from txraft.typed.versions import UPGRADE
 
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
@@ -125,8 +126,10 @@ class MachineWorkload:
             not self._stale, "an answer is older than an earlier one (kind, number, index, earlier index)", *self._stale
         )
         applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
-        # The node has proposed it.
+        # The node has proposed these.
         applied.pop(getattr(self._build(), "upgrade", b""), None)
+        if isinstance(self._plugin, TypedPlugin):
+            applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
         check_restore(self._build, self.chronicle, random.Random(self._seed))

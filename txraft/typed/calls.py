@@ -3,7 +3,8 @@ Calls of a machine's commands and queries, and their outcomes, as bytes.
 
 A call is an array: a tag, then the arguments in the order of the signature, up to the last one that the caller passed.
 The tag is the method's name, the number of arguments, and a checksum of their names and types, such as
-`deposit/2/1f2e3d4c`. So servers know whether the caller means the same method as they do.
+`deposit/2/1f2e3d4c`. So servers know whether the caller means the same method as they do. A call in the format `LONG`
+is wrapped in another one, with a tag such as `deposit/long`. Release 0.2 refuses that as a call that it doesn't have.
 
 An outcome begins with `=`, and the result follows. If the method raised an exception, the outcome begins with `!`, and
 the exception's type, arguments and attributes follow. If the version in force doesn't have the call, the outcome begins
@@ -31,13 +32,20 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, UpgradePending, reduce_error
-from txraft.typed.encoding import MAX_DEPTH, Codec, exact, is_deep
+from txraft.typed.encoding import LONG, MAX_DEPTH, Codec, exact, is_deep
 from txraft.typed.types import Description, describe
 
 Method = Callable[..., Any]
 
 PLAIN = (type(None), bool, int, float, str, bytes)
 """What an exception may carry to the caller, as arguments and attributes."""
+
+MAX_RESULT_DEPTH = 400
+"""How deep a result may be nested. Python could do a little more, but how much depends on the server."""
+
+_DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
+_DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
+_WRAPPER = Codec(tuple[str, bytes])
 
 
 def is_command(method: Method) -> bool:
@@ -67,14 +75,30 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
             bound.apply_defaults()
             args = tuple(bound.arguments.values())[:count]
         kind, codec = about.calls[len(args)]
-        call = codec.encode(kind(*args))
+        call = codec.encode_exactly(kind(*args))
         if len(call) > MAX_DEPTH:
             require_flat(call)
-        codec.decode(call)
+        codec.decode_exactly(call)
+    except RecursionError:
+        raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
     except (TypeError, ValueError) as error:
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
         raise TypeError(f"{_name(method)}: {why}") from None
-    return call
+    return wrap(method, call) if call[:2] == LONG else call
+
+
+def wrap(method: Method, call: bytes) -> bytes:
+    """Return the wrapper of a call in the format `LONG`."""
+    return _WRAPPER.encode((f"{method.__name__}/long", call))
+
+
+def unwrap(data: bytes) -> bytes:
+    """Return the call in a wrapper, or empty bytes if `data` isn't a wrapper."""
+    try:
+        tag, call = _WRAPPER.decode(data)
+    except ValueError:
+        return b""
+    return bytes(call) if tag.endswith("/long") and call[:2] == LONG else b""
 
 
 def require_flat(call: bytes) -> None:
@@ -85,7 +109,7 @@ def require_flat(call: bytes) -> None:
     """
     if is_deep(call):
         # Python has a limit, too. But how much of it is left depends on the server.
-        raise ValueError(f"the arguments are nested in more than {MAX_DEPTH} levels")
+        raise ValueError(_DEEP_ARGUMENTS)
 
 
 def decode_outcome(method: Method, outcome: bytes) -> object:
@@ -102,34 +126,48 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     if kind == b"?":
         raise UpgradePending(content.decode())
     try:
-        return signature_of(method).result.decode(content)
+        return signature_of(method).result.decode_exactly(content)
+    except RecursionError:
+        raise TypeError(f"{_name(method)}: {_DEEP_RESULT}") from None
     except ValueError as error:
         raise TypeError(f"{_name(method)} returned a value of another type than annotated: {error}") from None
 
 
-def encode_result(about: Signature, result: object) -> bytes:
+def encode_result(about: Signature, result: object, is_current: bool = True) -> bytes:
     """
     Return the outcome of a call that returned `result`.
 
     :param about: the method's signature.
-
+    :param is_current: False: the outcome must be that of release 0.2, since such servers may apply the same call.
     :raises TypeError: the result can't be encoded.
     """
+    codec = about.result
     try:
-        return b"=" + about.result.encode(result)
+        data = codec.encode_exactly(result) if is_current else codec.encode(result)
     except TypeError as error:
         raise TypeError(f"the result can't be encoded: {error}; return a list, for example") from None
+    except RecursionError:
+        # The state is the same as on the other servers. So this is the caller's problem, and no reason to stop.
+        raise TypeError(_DEEP_RESULT) from None
+    # Sessions keep the outcomes of commands, and all servers must keep the same.
+    if codec.may_nest and is_current and about.is_command and is_deep(data, MAX_RESULT_DEPTH):
+        raise TypeError(_DEEP_RESULT)
+    return b"=" + data
 
 
-def encode_error(error: Exception) -> bytes:
-    """Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`."""
+def encode_error(error: Exception, is_current: bool = True) -> bytes:
+    """
+    Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
+
+    :param is_current: see `encode_result`.
+    """
     kind = type(error)
     name = kind.__name__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
     try:
         arguments = error.args if all(type(each) in PLAIN for each in error.args) else (str(error),)
         attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}
         attributes["__notes__"] = [*getattr(error, "__notes__", ()), *lines_of(error)]
-        return b"!" + _ERROR.encode((name, arguments, attributes))
+        return b"!" + (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
     except Exception:
         # An exception from here would stop the server, and `error` may hold anything, such as broken Unicode.
         return b"!" + _ERROR.encode((name, ("its text can't be encoded",), {}))
@@ -150,7 +188,7 @@ _ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
 
 
 def _decode_error(method: Method, data: bytes) -> Exception:
-    name, arguments, attributes = _ERROR.decode(data)
+    name, arguments, attributes = _ERROR.decode_exactly(data)
     kind = _find(method, name.split("."))
     if isinstance(kind, type) and issubclass(kind, Exception):
         # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.

@@ -5,16 +5,20 @@ Equal values give equal bytes on every server. A set's order depends on the proc
 keeps its order, because a command may iterate over it.
 
 msgpack has no integers of more than 64 bits. A value that contains one is JSON, after a byte that msgpack never uses.
-JSON has neither infinite floats nor tuples as keys, so a state with such an integer has another format: `StateCodec`.
+All releases read that. But JSON changes some other values, such as `math.inf`. Then `Codec.encode_exactly` uses the
+format `LONG`: msgpack with an extension for these integers.
 """
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import dataclasses
 import datetime as dt
 import functools
+import reprlib
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from types import UnionType
@@ -25,7 +29,7 @@ from msgspec import inspect
 
 JSON = b"\xc1"
 LONG = JSON + b"\xc1"
-"""How a state with an integer of more than 64 bits begins."""
+"""How a value with integers of more than 64 bits begins if it isn't JSON."""
 
 MAX_DEPTH = 100
 """How deep a call may be nested. Never change this, since all servers must refuse the same calls."""
@@ -35,13 +39,18 @@ _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 
 _encode = msgspec.msgpack.Encoder().encode
 _BYTES = bytes, bytearray
+_MALFORMED = ValueError, msgspec.DecodeError
 
 _PLAIN = {type(None), bool, int, float, str, bytes}
 """Types without parts."""
 
 
 class Codec:
-    """Encodes and decodes the values of one type."""
+    """
+    Encodes and decodes the values of one type.
+
+    :ivar may_nest: whether the type allows values of any depth.
+    """
 
     def __init__(self, kind: Any) -> None:
         """
@@ -57,9 +66,11 @@ class Codec:
                 raise TypeError(
                     f"values of the type {name} can't be encoded; use str, list, dict, a dataclass or the like"
                 )
+        self.may_nest = any(isinstance(part, inspect.AnyType) or _contains_itself(part) for part in parts)
         self._has_sets = any(
             isinstance(part, inspect.SetType | inspect.FrozenSetType | inspect.AnyType) for part in parts
         )
+        self._kind = kind
         self._msgpack = msgspec.msgpack.Decoder(kind).decode
         self._json = msgspec.json.Decoder(kind).decode
 
@@ -75,35 +86,61 @@ class Codec:
     def _encode_long(self, value: object) -> bytes:
         return JSON + msgspec.json.encode(value)
 
+    def encode_exactly(self, value: object) -> bytes:
+        """Like `encode`, but in the format `LONG` if JSON would change the value."""
+        if self._has_sets:
+            value = _sort_sets(value)
+        try:
+            return _encode(value)
+        except OverflowError:
+            long = _pack_long(value)
+        try:
+            text = JSON + msgspec.json.encode(value)
+            one, other = _sort_sets(self.decode(text)), _sort_sets(self.decode_exactly(long))
+            is_same = repr(one) == repr(other) and _sort_key(one) == _sort_key(other)
+        except (MemoryError, RecursionError):
+            raise
+        except Exception:
+            # JSON refuses the value, or a `__post_init__` refuses what JSON has made of it.
+            return long
+        return text if is_same else long
+
     def decode(self, data: bytes) -> Any:
         """:raises ValueError: `data` isn't a value of this type."""
         try:
             return self._msgpack(data)
-        except ValueError:
+        except _MALFORMED as error:
             if data[:1] != JSON:
-                raise
+                raise _as_value_error(error) from None
+        try:
             return self._json(data[1:])
+        except _MALFORMED as error:
+            raise _as_value_error(error) from None
+
+    def decode_exactly(self, data: bytes) -> Any:
+        """Like `decode`, but also for the format `LONG`."""
+        if data[:2] != LONG:
+            return self.decode(data)
+        try:
+            return msgspec.convert(_unpack(data[len(LONG) :]), self._kind, builtin_types=_BYTES)
+        except _MALFORMED as error:
+            raise _as_value_error(error) from None
+
+
+def _as_value_error(error: Exception) -> ValueError:
+    """Before msgspec 0.21, its errors were no `ValueError`."""
+    return error if isinstance(error, ValueError) else ValueError(str(error))
 
 
 class StateCodec(Codec):
-    """
-    Encodes and decodes states. Integers of more than 64 bits may be beside any other value.
-
-    It isn't for calls, since all servers must understand the same ones, also those with an earlier version of txraft.
-    """
-
-    def __init__(self, kind: Any) -> None:
-        super().__init__(kind)
-        self._kind = kind
+    """Encodes and decodes whole states, as release 0.2 does. `txraft.typed.image` has replaced this format."""
 
     def _encode_long(self, value: object) -> bytes:
         return _pack_long(value)
 
     def decode(self, data: bytes) -> Any:
         """:raises ValueError: `data` isn't a value of this type."""
-        if data.startswith(LONG):
-            return msgspec.convert(_unpack(data[len(LONG) :]), self._kind, builtin_types=_BYTES)
-        return super().decode(data)
+        return self.decode_exactly(data) if data[:2] == LONG else super().decode(data)
 
 
 def _sort_key(value: object) -> bytes:
@@ -209,41 +246,43 @@ def _twin(kind: Any, keep_ints: bool) -> Any:
 _twins: dict[tuple[Any, bool], Any] = {}
 
 
-def is_deep(data: bytes) -> bool:
-    """Return whether an encoded value is nested in more than `MAX_DEPTH` levels."""
+def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
+    """Return whether an encoded value is nested in more than `depth` levels."""
     # Most values are too short for that, or have too few arrays and maps.
-    if len(data) <= MAX_DEPTH or len(data) - len(data.translate(None, _NESTING)) <= MAX_DEPTH:
+    if len(data) <= depth or len(data) - len(data.translate(None, _NESTING)) <= depth:
         return False
     try:
+        if data.startswith(LONG):
+            data = data[len(LONG) :]
         level = [msgspec.json.decode(data[1:]) if data[:1] == JSON else msgspec.msgpack.decode(data)]
     except RecursionError:
         return True
-    except ValueError:
+    except _MALFORMED:
         return False
-    for _ in range(MAX_DEPTH + 1):
+    for _ in range(depth + 1):
         inner = [each for each in level if isinstance(each, list | tuple | dict)]
         level = [item for each in inner for item in each]
         level += [item for each in inner if isinstance(each, dict) for item in each.values()]
     return bool(level)
 
 
-def change_in(value: object, decoded: object) -> str:
+def change_in(whole: object, decoded: object) -> str:
     """
     Return what differs between a value and what was decoded from it, for an error. Empty if it is the same.
 
     Such as an object of a class in a `list`, which is a dict afterwards, or a `Counter` in a `dict[str, int]`. An `int`
     may become a `float`, as `exact` can't prevent that everywhere. Sets aren't searched.
     """
-    before, after = [value], [decoded]
+    before, after = [whole], [decoded]
     while before:
         types = [*map(type, before)]
         # Mostly equal, and this comparison is fast.
         if types != [*map(type, after)]:
-            for old, new in zip(types, map(type, after), strict=False):
+            for value, old, new in zip(before, types, map(type, after), strict=False):
                 if old is not new and (old, new) != (int, float):
                     return (
-                        f"a {old.__name__}, which would be a {new.__name__} after a restart; declare the types of what "
-                        "it holds, and assign only these"
+                        f"the {old.__name__} {reprlib.repr(value)}, which would be a {new.__name__} after a restart; "
+                        "declare the types of what it holds, and assign only these"
                     )
         if any(hasattr(kind, "__post_init__") for kind in {*types}):
             for record, restored in zip(before, after, strict=False):
@@ -298,6 +337,10 @@ def parts_of(kind: Any) -> list[inspect.Type]:
     return list(_parts(inspect.type_info(kind), set()))
 
 
+def _contains_itself(part: inspect.Type) -> bool:
+    return any(each is part for each in _parts(getattr(part, "fields", ()), set()))
+
+
 def _parts(node: object, seen: set[int]) -> Iterator[inspect.Type]:
     """Yield a type and all types that it consists of. Types may contain themselves."""
     if id(node) in seen:
@@ -313,6 +356,18 @@ def _parts(node: object, seen: set[int]) -> Iterator[inspect.Type]:
             yield from _parts(item, seen)
 
 
+def sorted_items(items: Collection[Any]) -> Collection[Any]:
+    """Return the items of a set in an order that is the same in every process."""
+    if len(items) < 2:
+        return items
+    if {*map(type, items)} in ({str}, {int}, {bytes}):
+        return sorted(items)
+    with contextlib.suppress(TypeError, ValueError, AttributeError, RecursionError):
+        return sorted(items, key=lambda item: (_sort_key(_sort_sets(item)), type(item).__name__))
+    # msgspec can't encode them. Any order restores an equal set.
+    return items
+
+
 def _sort_sets(value: Any) -> Any:
     """Return a value that encodes the same, but with sorted lists instead of sets."""
     kind: Any = type(value)
@@ -326,6 +381,10 @@ def _sort_sets(value: Any) -> Any:
         return [_sort_sets(item) for item in value]
     fields = {name: _sort_sets(getattr(value, name)) for name in _fields_of(kind)}
     if isinstance(value, msgspec.Struct):
-        return msgspec.structs.replace(value, **fields)
+        # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
+        value = copy.copy(value)
+        for name, item in fields.items():
+            msgspec.structs.force_setattr(value, name, item)
+        return value
     # Dataclasses are encoded like dicts. Other values, such as enum members, have no fields.
     return fields or value

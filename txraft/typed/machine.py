@@ -189,9 +189,9 @@ def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], objec
         raise TypeError("a method has the same name; rename one of them")
     codec = Codec(kind)
     if hasattr(machine, name):
-        data = codec.encode(getattr(machine, name))
-        codec.decode(data)
-        return functools.partial(codec.decode, data)
+        data = codec.encode_exactly(getattr(machine, name))
+        codec.decode_exactly(data)
+        return functools.partial(codec.decode_exactly, data)
     for empty in map(msgspec.msgpack.encode, EMPTY):
         try:
             codec.decode(empty)

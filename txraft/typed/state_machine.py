@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Callable, Sequence
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
 from random import Random
 from typing import Any, Union
 
@@ -12,14 +15,41 @@ from msgspec.structs import astuple
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import WrongVersion
-from txraft.interfaces import IStateMachine, ITimedStateMachine, IVersionedMachine
-from txraft.typed.calls import Signature, call_type, encode_error, encode_result, lines_of, require_flat, signature_of
-from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact
+from txraft.interfaces import (
+    ILeveledMachine,
+    IPreparedRestore,
+    IRestoring,
+    IStateMachine,
+    IStreamedSnapshot,
+    ITimedStateMachine,
+)
+from txraft.typed.calls import (
+    Signature,
+    call_type,
+    encode_error,
+    encode_result,
+    lines_of,
+    require_flat,
+    signature_of,
+    unwrap,
+)
+from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
+from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
 from txraft.typed.machine import Machine, attributes_of
-from txraft.typed.versions import UPGRADE, InForce, Upgrade, follow, methods_of, require_compatible, schema_of, upgrades
+from txraft.typed.versions import (
+    UPGRADE,
+    InForce,
+    Upgrade,
+    follow,
+    methods_of,
+    require_compatible,
+    schema_of,
+    types_of,
+    upgrades,
+)
 
-CHUNK_BYTES = 1 << 20
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError)
 
 
@@ -33,7 +63,7 @@ _tags = Codec(_Tag)
 _heads = Codec(tuple[int, int, int, InForce | None])
 
 
-@implementer(IStateMachine, ITimedStateMachine, IVersionedMachine)
+@implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
 class TypedStateMachine:
     """
     A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls`.
@@ -57,6 +87,7 @@ class TypedStateMachine:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
         self._class = machine
         self._own = schema_of(machine)
+        self._image = _image_of(machine)
         self._follow(None)
 
     # -- commands and queries
@@ -86,7 +117,7 @@ class TypedStateMachine:
         """See `IStateMachine`."""
         return self._carry_out(request, False)
 
-    def _carry_out(self, data: bytes, as_command: bool) -> bytes:
+    def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False) -> bytes:
         machine = self.machine
         attributes = machine.__dict__
         # Most commands use none of them, and this is faster than to remove what isn't there.
@@ -95,41 +126,43 @@ class TypedStateMachine:
         try:
             if len(data) > MAX_DEPTH:
                 require_flat(data)
-            call = self._calls.decode(data)
+            call = self._calls.decode_exactly(data) if is_unwrapped else self._calls.decode(data)
         except (MemoryError, RecursionError):
             raise
         except Exception as error:
             # Not only a `ValueError`: `__post_init__` of an argument's class may raise anything.
-            return self._refuse(data, error)
+            if self._is_current and not is_deep(data) and (inner := unwrap(data)):
+                return self._carry_out(inner, as_command, True)
+            return self._refuse(data, error, is_unwrapped)
         try:
             method, about = self._methods[type(call)]
             if about.is_command is not as_command:
                 raise TypeError(f"{method.__qualname__} is a {'query' if as_command else 'command'}")
             values = astuple(call)
             if not about.keywords:
-                return encode_result(about, method(machine, *values))
+                return encode_result(about, method(machine, *values), self._is_current)
             split = len(about.names) - len(about.keywords)
             named = dict(zip(about.keywords, values[split:], strict=False))
-            return encode_result(about, method(self.machine, *values[:split], **named))
+            return encode_result(about, method(self.machine, *values[:split], **named), self._is_current)
         except (MemoryError, RecursionError):
             # These depend on the server. Another one may have carried out the command.
             raise
         except Exception as error:
             if isinstance(error, BUGS):
                 self.bug = error, lines_of(error)
-            outcome = encode_error(error)
+            outcome = encode_error(error, self._is_current)
             # Else the lines would add up if the machine raises the same object again.
             error.__traceback__ = None
             return outcome
 
-    def _refuse(self, data: bytes, error: Exception) -> bytes:
+    def _refuse(self, data: bytes, error: Exception, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
         try:
-            tag = _tags.decode(data).tag
+            tag = (_tags.decode_exactly(data) if is_unwrapped else _tags.decode(data)).tag
         except (ValueError, RecursionError):
             tag = ""
         if "/" not in tag or tag in self._tags:
-            return encode_error(error.with_traceback(None))
+            return encode_error(error.with_traceback(None), self._is_current)
         name, version = self._class.__name__, self.machine.version
         call = f"{name}.{tag.partition('/')[0]}"
         return f"?the cluster uses version {version} of {name}, which doesn't have this {call}".encode()
@@ -138,6 +171,11 @@ class TypedStateMachine:
         """Let the machine compute its time and its random numbers anew."""
         for name in ("now", "elapsed", "random"):
             vars(self.machine).pop(name, None)
+
+    def metrics(self) -> Mapping[str, float]:
+        """Return what the machine's own method `metrics` returns. A query of that name doesn't count."""
+        method = getattr(self._class, "metrics", None)
+        return dict(method(self.machine)) if inspect.isfunction(method) and not hasattr(method, "txraft_kind") else {}
 
     # -- timers
 
@@ -187,17 +225,27 @@ class TypedStateMachine:
         """See `IVersionedMachine`."""
         return self._in_force.schema.version if self._in_force else 0
 
+    def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
+        """See `ILeveledMachine`."""
+        in_force = self._in_force
+        is_version_due = with_version and self.upgrade is not None
+        if not is_version_due and (in_force is None or level <= in_force.level):
+            return None
+        if (level, is_version_due) not in self._upgrades:
+            self._upgrades[level, is_version_due] = self._make_upgrade(level, is_version_due)
+        return self._upgrades[level, is_version_due]
+
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Put a version in force."""
         # Else another leader has done it already.
         if entry.after == self.version_in_force:
             require_compatible(self._class.__name__, self._own, entry.schema)
-            added = Codec(self._attributes(self._added(entry.schema.attributes))).decode(entry.state)
+            added = Codec(self._attributes(self._added(entry.schema.attributes))).decode_exactly(entry.state)
             vars(self.machine).update(msgspec.structs.asdict(added))
-            self._follow(follow(self._in_force, entry.schema))
-            self._log.info(
-                "version {version} of {name} is in force", version=self.version_in_force, name=self._class.__name__
-            )
+            self._follow(follow(self._in_force, entry.schema, entry.level))
+            if entry.after != self.version_in_force:
+                name = self._class.__name__
+                self._log.info("version {version} of {name} is in force", version=self.version_in_force, name=name)
         return b""
 
     def _follow(self, in_force: InForce | None) -> None:
@@ -211,10 +259,11 @@ class TypedStateMachine:
             about = signature_of(method)
             self._methods[call_type(tag, about.names, about.types)] = method, about
         self._calls = Codec(Union[tuple(self._methods)])  # noqa: UP007
-        self._state = StateCodec(self._attributes([*now.schema.attributes]))
+        self._is_current = now.level >= Level.V0_3
+        self._upgrades: dict[tuple[int, bool], bytes] = {}
         self.machine.version = now.schema.version
         is_own = in_force is not None and now.schema.version == self._own.version
-        self.upgrade = None if is_own else self._make_upgrade()
+        self.upgrade = None if is_own else self._make_upgrade(CURRENT, True)
         if is_own and now.schema.digest and self._own.digest not in ("", now.schema.digest):
             self._log.warn(
                 "the code of {name} has changed, and its version is still {version}. If a command now does something "
@@ -224,10 +273,14 @@ class TypedStateMachine:
                 version=self._own.version,
             )
 
-    def _make_upgrade(self) -> bytes:
-        new, added = self._class(), self._added(self._own.attributes)
-        state = Codec(self._attributes(added)).encode({name: getattr(new, name) for name in added})
-        return UPGRADE + upgrades.encode(Upgrade(self.version_in_force, self._own, state))
+    def _make_upgrade(self, level: int, with_version: bool) -> bytes:
+        schema = self._own if with_version or self._in_force is None else self._in_force.schema
+        new, added = self._class(), self._added(schema.attributes)
+        codec = Codec(self._attributes(added))
+        state = (codec.encode_exactly if level >= Level.V0_3 else codec.encode)(
+            {name: getattr(new, name) for name in added}
+        )
+        return UPGRADE + upgrades.encode(Upgrade(self.version_in_force, schema, state, int(level)))
 
     def _added(self, names: Any) -> list[str]:
         """Return those of these attributes that the version in force doesn't have."""
@@ -242,19 +295,45 @@ class TypedStateMachine:
     # -- snapshots
 
     def snapshot(self) -> Sequence[bytes]:
-        """
-        See `IStateMachine`. The first chunk says which version is in force, and the others have its attributes.
+        """See `IStateMachine` and `chunks`."""
+        return [*self.chunks()]
 
-        :raises ValueError: a value has another type than declared, so no server could restore the same state.
+    def chunks(self) -> Iterator[bytes]:
+        """
+        See `IStreamedSnapshot`. The first chunk says which version is in force, and the others have its attributes.
+
+        :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
         schema = self._in_force.schema if self._in_force else self._own
-        data = self._state.encode({name: getattr(self.machine, name) for name in schema.attributes})
-        decoded = self._state.decode(data)
-        for name in schema.attributes:
-            if change := change_in(getattr(self.machine, name), getattr(decoded, name)):
-                raise ValueError(f"{self._class.__name__}.{name} has {change}")
+        state = {name: getattr(self.machine, name) for name in schema.attributes}
         head = _heads.encode((*self.machine._position, self._in_force))
-        return [head, *(data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))]
+        return chain([head], self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
+
+    def _chunks_of_0_2(self, state: dict[str, object]) -> Iterator[bytes]:
+        """Yield a state as release 0.2 reads it: one value, which must be as its annotations say."""
+        try:
+            data = self._checked(state)
+        except ValueError:
+            # Find the attribute.
+            for name, value in state.items():
+                try:
+                    self._checked({name: value})
+                except ValueError as error:
+                    advice = "Or upgrade txraft on all servers"
+                    raise ValueError(f"{self._class.__name__}.{name} has {error}. {advice}") from None
+            raise
+        yield from (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
+
+    def _checked(self, state: dict[str, object]) -> bytes:
+        codec = StateCodec(self._attributes([*state]))
+        try:
+            data = codec.encode(state)
+            change = change_in([*state.values()], [*astuple(codec.decode(data))])
+        except (TypeError, ValueError, RecursionError) as error:
+            change = f"{', '.join(map(shown, state.values()))}: {error}"
+        if change:
+            raise ValueError(change)
+        return data
 
     def restore(self, chunks: Sequence[bytes]) -> None:
         """
@@ -262,13 +341,60 @@ class TypedStateMachine:
 
         :raises WrongVersion: this server's class can't replace the version in force.
         """
-        *position, in_force = _heads.decode(chunks[0])
+        restoring = self.restoring()
+        for chunk in chunks:
+            restoring.add(chunk)
+        restoring.finish()
+
+    def restoring(self) -> _Restoring:
+        """See `IPreparedRestore`."""
+        return _Restoring(self)
+
+
+@implementer(IRestoring)
+class _Restoring:
+    """The next state of a replica."""
+
+    def __init__(self, replica: TypedStateMachine) -> None:
+        self._replica = replica
+        self._head: tuple[int, int, int, InForce | None] | None = None
+        self._reader: Reader | None = None
+        self._chunks_of_0_2: list[bytes] = []
+
+    def add(self, chunk: bytes) -> None:
+        """See `IRestoring`."""
+        if self._head is None:
+            self._begin(_heads.decode(chunk))
+        elif self._reader is not None:
+            self._reader.add(chunk)
+        else:
+            self._chunks_of_0_2.append(chunk)
+
+    def _begin(self, head: tuple[int, int, int, InForce | None]) -> None:
+        replica, in_force = self._replica, head[3]
         if in_force is not None:
-            require_compatible(self._class.__name__, self._own, in_force.schema)
-            state = StateCodec(self._attributes([*in_force.schema.attributes])).decode(b"".join(chunks[1:]))
-            vars(self.machine).update(msgspec.structs.asdict(state))
-        self._follow(in_force)
-        self.machine._position = position[0], position[1], position[2]
+            require_compatible(replica._class.__name__, replica._own, in_force.schema)
+            if in_force.level >= Level.V0_3:
+                self._reader = Reader(replica._image, is_upgrade=in_force.schema.version < replica._own.version)
+        self._head = head
+
+    def finish(self) -> None:
+        """See `IRestoring`."""
+        if self._head is None:
+            raise ValueError("the snapshot is empty")
+        replica, in_force = self._replica, self._head[3]
+        if self._reader is not None:
+            vars(replica.machine).update(self._reader.finish())
+        elif in_force is not None:
+            codec = StateCodec(replica._attributes([*in_force.schema.attributes]))
+            vars(replica.machine).update(msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2))))
+        replica._follow(in_force)
+        replica.machine._position = self._head[:3]
+
+
+@functools.cache
+def _image_of(machine: type[Machine]) -> Image:
+    return Image(machine, attributes_of(machine), types_of(machine))
 
 
 def _in_ms(due: Any) -> int | None:

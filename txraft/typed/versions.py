@@ -15,6 +15,7 @@ from typing import Any, cast
 import msgspec
 from msgspec import inspect as kinds
 
+from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls import Parameter, is_command, signature_of, tags_of
 from txraft.typed.determinism import code_of
@@ -51,30 +52,34 @@ class Schema(msgspec.Struct, frozen=True):
     constants: dict[str, bytes] = {}
 
 
-class Upgrade(msgspec.Struct, frozen=True):
+class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     An entry that puts a version in force.
 
     :ivar after: the version that it replaces, or 0. If another one is in force, the entry has no effect.
     :ivar state: initial values of the attributes that the version before lacks. So they are equal on all servers, even
         if a later class has other ones.
+    :ivar level: the `Level` that all members have. An entry that only raises it repeats the version in force.
     """
 
     after: int
     schema: Schema
     state: bytes
+    level: int = Level.V0_2.value
 
 
-class InForce(msgspec.Struct, frozen=True):
+class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The version in force.
 
     :ivar calls: the tags of the calls that it carries out, see `txraft.typed.calls`. Those of earlier versions are
         included, because old clients still use them.
+    :ivar level: the `Level` of calls, outcomes and snapshots.
     """
 
     schema: Schema
     calls: list[str]
+    level: int = Level.V0_2.value
 
 
 upgrades = Codec(Upgrade)
@@ -97,13 +102,16 @@ def schema_of(machine: type[Machine]) -> Schema:
     methods = {
         method.__name__: Method(is_command(method), signature_of(method).parameters) for method in methods_of(machine)
     }
-    types = attributes_of(machine)
-    attributes = {name: describe(kind) for name, kind in types.items()}
-    constants = _constants(
-        [*types.values(), *(kind for method in methods_of(machine) for kind in signature_of(method).types)]
-    )
+    attributes = {name: describe(kind) for name, kind in attributes_of(machine).items()}
+    constants = _constants(types_of(machine))
     wakes = machine.wake is not Machine.wake
     return Schema(machine.version, methods, attributes, wakes, code_of(cast(Any, machine)), constants)
+
+
+def types_of(machine: type[Machine]) -> list[Any]:
+    """Return the annotations of a machine's attributes and parameters."""
+    parameters = (kind for method in methods_of(machine) for kind in signature_of(method).types)
+    return [*attributes_of(machine).values(), *parameters]
 
 
 def _constants(types: list[Any]) -> dict[str, bytes]:
@@ -121,10 +129,12 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
     return constants
 
 
-def follow(before: InForce | None, schema: Schema) -> InForce:
+def follow(before: InForce | None, schema: Schema, level: int = Level.V0_2) -> InForce:
     """Return what is in force when `schema` has replaced `before`."""
     calls = {tag for name, method in schema.methods.items() for tag in tags_of(name, method.parameters).values()}
-    return InForce(schema, sorted(calls | {*(before.calls if before else ())}))
+    return InForce(
+        schema, sorted(calls | {*(before.calls if before else ())}), int(max(level, before.level if before else 0))
+    )
 
 
 def require_compatible(name: str, own: Schema, in_force: Schema) -> None:
