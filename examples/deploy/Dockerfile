@@ -1,0 +1,20 @@
+# Build it in the root of a checkout: docker build -f examples/deploy/Dockerfile -t txraft .
+FROM python:3.11-slim
+
+COPY LICENSE README.md pyproject.toml setup.cfg /src/
+COPY twisted /src/twisted
+COPY txraft /src/txraft
+# The first run of twistd writes its list of plugins, which the server's user may not do.
+RUN pip install --no-cache-dir '/src[tls]' \
+    && twistd raftcore --list-state-machines \
+    && install -d -o 10001 -g 10001 /data
+
+# For a state machine of your own, copy its module here, and set TXRAFT_STATE_MACHINE=bank:Bank.
+WORKDIR /app
+USER 10001:10001
+VOLUME /data
+ENV TXRAFT_DATA_DIR=/data/raft
+ENV TXRAFT_METRICS_PORT=29990
+EXPOSE 8877 29921 29922 29990 29998
+HEALTHCHECK CMD ["python", "-c", "import urllib.request as http; http.urlopen('http://127.0.0.1:29990/readyz')"]
+CMD ["twistd", "-n", "--pidfile=", "raftcore"]

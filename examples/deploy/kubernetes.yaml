@@ -1,0 +1,152 @@
+# Three encrypted servers. It needs cert-manager, and the image in a registry that your cluster can reach.
+#
+#   kubectl apply -f kubernetes.yaml
+#   kubectl exec txraft-0 -- raftctl health
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: txraft
+spec:
+  replicas: 3
+  serviceName: txraft
+  # No pod is ready before all three have started. By default, Kubernetes would wait for the first one for ever.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: txraft}
+  template:
+    metadata:
+      labels: {app: txraft}
+    spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: txraft}
+      containers:
+        - name: txraft
+          image: txraft
+          imagePullPolicy: IfNotPresent
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - {name: TXRAFT_INTERFACE, value: "$(POD_NAME).txraft"}
+            # The first members. Leave this as it is when you scale: a fourth pod waits for `raftctl add`.
+            - {name: TXRAFT_SERVERS, value: "txraft-0.txraft,txraft-1.txraft,txraft-2.txraft"}
+            - {name: TXRAFT_TLS_DIR, value: /etc/txraft/tls}
+            - {name: TXRAFT_RPC_BIND_IP, value: 0.0.0.0}
+            - {name: TXRAFT_HTTP_BIND_IP, value: 0.0.0.0}
+            - {name: TXRAFT_HTTP_HOST_NAMES, value: txraft-client}
+            - {name: TXRAFT_KV_INTERFACE, value: 0.0.0.0}
+            - {name: TXRAFT_KV_ADDRESS, value: "$(POD_NAME).txraft:8877"}
+          ports:
+            - {name: kv, containerPort: 8877}
+            - {name: rpc, containerPort: 29922}
+            - {name: metrics, containerPort: 29990}
+            - {name: admin, containerPort: 29998}
+          # A start may have to wait for DNS, and to read a long log.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tls, mountPath: /etc/txraft/tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: txraft-tls}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
+---
+# Gives each pod its name, such as txraft-0.txraft.
+apiVersion: v1
+kind: Service
+metadata:
+  name: txraft
+spec:
+  clusterIP: None
+  # The servers must find each other before they are ready.
+  publishNotReadyAddresses: true
+  selector: {app: txraft}
+  ports:
+    - {name: rpc, port: 29922}
+    - {name: metrics, port: 29990}
+---
+# For clients and operators. It leads only to servers that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: txraft-client
+spec:
+  selector: {app: txraft}
+  ports:
+    - {name: kv, port: 8877}
+    - {name: admin, port: 29998}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: txraft
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: txraft}
+---
+# One certificate for up to five pods. They notice by themselves when cert-manager has renewed it.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: txraft-tls
+spec:
+  secretName: txraft-tls
+  issuerRef: {name: txraft}
+  privateKey: {algorithm: ECDSA}
+  usages: [digital signature, server auth, client auth]
+  uris:
+    - txraft://txraft-0.txraft:29922
+    - txraft://txraft-1.txraft:29922
+    - txraft://txraft-2.txraft:29922
+    - txraft://txraft-3.txraft:29922
+    - txraft://txraft-4.txraft:29922
+  dnsNames: [txraft-client, txraft-0.txraft, txraft-1.txraft, txraft-2.txraft, txraft-3.txraft, txraft-4.txraft]
+  commonName: txraft-client
+---
+# The cluster's own authority. Anybody who gets a certificate from this issuer can connect.
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: txraft
+spec:
+  ca: {secretName: txraft-ca}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: txraft-ca
+spec:
+  isCA: true
+  commonName: txraft authority
+  duration: 175200h
+  secretName: txraft-ca
+  privateKey: {algorithm: ECDSA, rotationPolicy: Never}
+  issuerRef: {name: txraft-self-signed}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: txraft-self-signed
+spec:
+  selfSigned: {}
