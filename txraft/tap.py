@@ -299,8 +299,8 @@ def front_end_maker(
     secure: Callable[[IProtocolFactory], IProtocolFactory] = tls.client_listener if tls is not None else unchanged
     # A plugin without logins would let everybody in.
     if tls is not None and config.accept_no_client_certificate and node.logins is not None:
-        node.logins.on_no_users = tls.close_anonymous
-        secure = functools.partial(tls.client_listener, has_users=lambda: len(node.sessions.users) > 0)
+        node.logins.on_open = tls.close_anonymous
+        secure = functools.partial(tls.client_listener, needs_login=lambda: node.sessions.users.stranger is None)
     # The plugin may open ports that it hasn't declared.
     check = functools.partial(plain.check, "state_machine")
     return lambda where: FrontEnd(where, reactor, node, secure, check)

@@ -134,7 +134,7 @@ class Tls:
                 connection.abortConnection()
 
     def close_anonymous(self) -> None:
-        """Close the connections of clients without a certificate. Call this when the last user was removed."""
+        """Close the connections of clients without a certificate. Call this when they need no password any more."""
         for connection in list(self.connections):
             if connection.factory.takes_passwords and certificate_of(connection) is None:
                 connection.abortConnection()
@@ -184,16 +184,16 @@ class Tls:
         return SSL.Connection(self._password_context if factory.takes_passwords else self._context, None)
 
     def client_listener(
-        self, factory: IProtocolFactory, has_users: Callable[[], bool] | None = None
+        self, factory: IProtocolFactory, needs_login: Callable[[], bool] | None = None
     ) -> IProtocolFactory:
         """
         Do the same as `listener`, for a port of clients. `factory` gets each connection after its handshake.
 
-        :param has_users: while it returns True, clients need no certificate, because the port asks for a password.
+        :param needs_login: while it returns True, clients need no certificate, because the port asks for a password.
             None: they always need one.
         """
-        encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, has_users), self.reactor)
-        encrypted.takes_passwords = has_users is not None
+        encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, needs_login), self.reactor)
+        encrypted.takes_passwords = needs_login is not None
         return _EitherFactory(factory, encrypted, MAX_WAITING_CLIENTS) if self.accept_plain else encrypted
 
     def listener(self, factory: IProtocolFactory) -> IProtocolFactory:
@@ -384,9 +384,9 @@ class _AfterHandshake(_Entrance):
     Logs why a handshake has failed, once for each address.
     """
 
-    def __init__(self, factory: IProtocolFactory, max_waiting: int, has_users: Callable[[], bool] | None) -> None:
+    def __init__(self, factory: IProtocolFactory, max_waiting: int, needs_login: Callable[[], bool] | None) -> None:
         super().__init__(factory, max_waiting)
-        self.has_users = has_users
+        self.needs_login = needs_login
         self.logger = LinkLogger()
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
@@ -415,9 +415,9 @@ class _Handshake(_Waiting):
 
     def handshakeCompleted(self) -> None:
         """Called by Twisted. Data of the client follows."""
-        has_users = self._entrance.has_users
-        if has_users is not None and not has_users() and certificate_of(self.transport) is None:
-            self._log_refusal("it shows no certificate, and the cluster has no users: add one with `raftctl user add`")
+        needs_login = self._entrance.needs_login
+        if needs_login is not None and not needs_login() and certificate_of(self.transport) is None:
+            self._log_refusal("it shows no certificate, and the cluster asks for no password: see `raftctl user`")
             self.transport.abortConnection()
             return
         protocol = self.successor(self._entrance.wrappedFactory)

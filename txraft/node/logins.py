@@ -61,7 +61,7 @@ class Logins:
     :param run_in_thread: calls a function with arguments in another thread. Returns a Deferred of the result.
     :param has_keys: whether users can be limited to some keys.
     :ivar on_change: called when the users have changed, when `is_ready` has become true, and when that has failed.
-    :ivar on_no_users: called as soon as the last user is gone, before any client has the rights of `ANYBODY`.
+    :ivar on_open: called at once if clients need no password after a change, before any of them gets these rights.
     :ivar is_ready: whether this server knows the users. After its start, it first has to catch up with the log.
     :ivar problem: why that has failed, for example because there is no leader. Only set while `on_change` runs, so that
         clients that have waited get an answer. Later requests wait for the next attempt.
@@ -74,7 +74,7 @@ class Logins:
         self.is_ready = False
         self.problem: BaseException | None = None
         self.on_change: Callable[[], None] = lambda: None
-        self.on_no_users: Callable[[], None] = lambda: None
+        self.on_open: Callable[[], None] = lambda: None
         self._node = node
         self._users = node.sessions.users
         self._users.on_change = self._changed
@@ -121,8 +121,8 @@ class Logins:
     def _changed(self, removed: str) -> None:
         """Tell the clients' connections in the next turn, because the node is applying entries now."""
         self._removed.add(removed)
-        if not len(self._users):
-            self.on_no_users()
+        if self._users.stranger is not None:
+            self.on_open()
         if not self._is_change_due:
             self._is_change_due = True
             self._clock.callLater(0, self._tell)
