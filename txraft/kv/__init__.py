@@ -12,7 +12,9 @@ A replicated key-value store for Redis clients and telnet.
 - `commands`: the table of Redis commands.
 - `connection`: the state of a connection, and the commands about it.
 - `transactions`: MULTI, EXEC and WATCH.
-- `scripts`: Lua scripts. `sandbox` runs them, and `cjson` is a part of its Lua code.
+- `budget`: the limits of one script or transaction. `costs` has the prices of commands.
+- `scripts`: Lua scripts. `interpreter` runs them, with `metering`, `lua_states` and the files in `lua/`. `sandbox` runs
+  those in entries of version 2.
 - `notifications`: tells subscribers which keys change.
 - `server`: connections, and the port.
 - `options`: the keys in raft.conf.

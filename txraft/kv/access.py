@@ -54,9 +54,8 @@ def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused
     if command.kind is Kind.SEARCH:
         pattern = arguments[1] if command.name == "keys" else _pattern_of_scan(arguments)
         return None if _literal(pattern).startswith(user.prefix) else NO_KEY
-    first, last, step = command.keys
-    if first:
-        return None if _all_begin_with(user.prefix, arguments[first : last + 1 or None : step]) else NO_KEY
+    if command.keys[0]:
+        return None if _all_begin_with(user.prefix, command.keys_in(arguments)) else NO_KEY
     # DBSIZE says no more than INFO. Any other command without keys is about all of them.
     return None if command.kind is Kind.LOCAL or command.name == "dbsize" else _no_command(command)
 

@@ -31,6 +31,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from enum import IntEnum, IntFlag
 from itertools import chain
 from struct import Struct
@@ -51,8 +52,10 @@ from txraft.interfaces import (
     SnapshotWay,
 )
 from txraft.kv import expiry, hashes, objects, scripts, sets, sorted_sets, strings
+from txraft.kv.budget import Budget
 from txraft.kv.calls import Access, Call, CallRefused, Steps, begun, matching
 from txraft.kv.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
+from txraft.kv.costs import COPYING, PRICED, Forecast, reply_cost, search_work
 from txraft.kv.deadlines import TELL_MS, Deadlines
 from txraft.kv.digest import METHOD, digest_of
 from txraft.kv.fields import CorruptCommand, pack_fields, unpack_fields
@@ -120,7 +123,7 @@ class SetFlag(IntFlag):
 
 
 class Query(IntEnum):
-    """First byte of a query. Queries are in the log only within a `TRANSACTION`, which has no SCAN."""
+    """First byte of a query. Queries are in the log only within a `TRANSACTION`, which has GET to CALL except SCAN."""
 
     GET = 1  # the rest is the key
     GET_MANY = 2  # fields: keys
@@ -131,6 +134,8 @@ class Query(IntEnum):
     KEYS = 7  # the rest is the pattern
     SCAN = 8  # uint64 cursor, uint32 count, fields: pattern, type or nothing
     CALL = 9  # fields: name, arguments
+    TRANSACTION = 10  # as `Op.TRANSACTION`. Its only commands are scripts, which may not write
+    SCRIPT = 11  # the rest is the command of a script, which may not write
 
 
 GET_PREFIX = bytes([Query.GET])
@@ -256,6 +261,18 @@ def pack_transaction(watched: Mapping[bytes, int], requests: Sequence[tuple[bool
     )
 
 
+def unpack_transaction(command: bytes) -> tuple[list[tuple[bytes, int]], list[tuple[bool, bytes]]]:
+    """Return the watched keys with their indexes, and the requests."""
+    watched, requests = [], []
+    for field in unpack_fields(command):
+        tag, data = field[:1], field[1:]
+        if tag == _WATCHED:
+            watched.append((data[_INDEX.size :], int.from_bytes(data[: _INDEX.size])))
+        else:
+            requests.append((tag == _COMMAND, data))
+    return watched, requests
+
+
 SLICE_KEYS = 1000
 """
 How many keys a query looks at in one step. A smaller state is searched at once.
@@ -333,6 +350,18 @@ def _grows(command: bytes) -> bool:
 
 def _is_growing(command: bytes) -> bool:
     return _CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
+
+
+def _name_of(request: bytes) -> bytes:
+    """Return the name of a `CALL`, or of the command APPEND. For other requests, it is empty. Cost: constant."""
+    kind = request[0] if request else None
+    if kind == Op.CALL:
+        return request[5 : 5 + int.from_bytes(request[1:5])]
+    return b"append" if kind == Op.APPEND else b""
+
+
+_SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
+_SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
 
 @implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
@@ -627,17 +656,83 @@ class KeyValueMachine(Keyspace):
             self._watched.pop(key, None)
 
     def _transaction(self, command: bytes) -> object:
-        requests: list[tuple[bool, bytes]] = []
-        for field in unpack_fields(command):
-            tag, data = field[:1], field[1:]
-            if tag == _WATCHED:
-                index, key = int.from_bytes(data[: _INDEX.size]), data[_INDEX.size :]
-                self._bury(key)
-                if self._watched.get(key, index + 1) > index:
-                    return Aborted()
-            else:
-                requests.append((tag == _COMMAND, data))
-        return [self.carry_out(is_command, data) for is_command, data in requests]
+        watched, requests = unpack_transaction(command)
+        for key, index in watched:
+            self._bury(key)
+            if self._has_changed(key, index):
+                return Aborted()
+        if self.version < 3:
+            return [self.carry_out(is_command, data) for is_command, data in requests]
+        return self._execute_all(requests, Budget())
+
+    def _transaction_query(self, request: bytes) -> object:
+        watched, requests = unpack_transaction(request)
+        if any(self._has_changed(key, index) for key, index in watched):
+            return Aborted()
+        return self._execute_all(requests, Budget(is_query=True))
+
+    def _script_query(self, request: bytes) -> object:
+        results = self._execute_all([(True, request[1:])], Budget(is_query=True))
+        return results[0] if isinstance(results, list) else results
+
+    def _has_changed(self, key: bytes, index: int) -> bool:
+        """Return whether `key` has changed or expired since the WATCH at `index`."""
+        return self._watched.get(key, index + 1) > index or (self._has_ended and self._is_over(key))
+
+    def _execute_all(self, requests: Sequence[tuple[bool, bytes]], budget: Budget) -> object:
+        """
+        Return the results of the requests of a transaction.
+
+        The plain writes are paid for first, so all of them are executed or none. Reads and scripts share the rest of
+        the budget. Once that is spent, each gets an error instead.
+        """
+        writes = [data for is_command, data in requests if is_command and _name_of(data) not in _SCRIPTS]
+        if writes and budget.is_query:
+            return CORRUPT
+        if not COPYING.isdisjoint(map(_name_of, writes)):
+            forecast = Forecast(self)
+            for write in writes:
+                forecast.add(self.fields_of(True, write))
+            budget.copied_keys, budget.copies = forecast.sources, forecast.copies
+            if not budget.charge(forecast.work, forecast.memory):
+                return Refused(
+                    b"EXECABORT Transaction discarded because of: its writes would exceed %b; split it" % budget.reached
+                )
+        with budget as self.budget:
+            try:
+                return [self._execute_within(budget, is_command, data) for is_command, data in requests]
+            finally:
+                self.budget = None
+
+    def _execute_within(self, budget: Budget, is_command: bool, request: bytes) -> object:
+        """Return the result of a request of a transaction. A read or script gets an error if the budget is spent."""
+        name = _name_of(request)
+        if is_command and name not in _SCRIPTS:
+            return self.carry_out(True, request)
+        if name in PRICED and not budget.reached:
+            budget.charge(search_work(self, self.fields_of(is_command, request)))
+        if budget.reached:
+            return Refused(b"ERR not executed: the transaction has reached %b; split it" % budget.reached)
+        result = self.carry_out(is_command, request)
+        work, size = reply_cost(result)
+        budget.charge(work, replies=size)
+        return result
+
+    def fields_of(self, is_command: bool, request: bytes) -> list[bytes]:
+        """See `Keyspace`. An unreadable request fails later, and costs nothing."""
+        with suppress(CorruptCommand, LookupError):
+            if request[0] == Op.CALL:
+                return unpack_fields(request) or [b""]
+            if not is_command:
+                return [b"keys", request[1:]] if request[0] == Query.KEYS else [b""]
+            if request[0] in _SETS:
+                return [b"set", *unpack_keyed(request)]
+            if request[0] == Op.SET_MANY:
+                return [b"mset", *unpack_fields(request)]
+            if request[0] == Op.APPEND:
+                key, addition, max_value_bytes = unpack_append(request)
+                return [b"append", b"%d" % max_value_bytes, key, addition]
+        return [b""]
 
     def carry_out(self, is_command: bool, request: bytes) -> object:
         """See `Keyspace`. This is one request of a transaction or script. In Redis, too, the others are carried out."""
@@ -816,7 +911,12 @@ class KeyValueMachine(Keyspace):
         Query.KEYS: _keys,
         Query.SCAN: _scan,
         Query.CALL: _call_query,
+        Query.TRANSACTION: _transaction_query,
+        Query.SCRIPT: _script_query,
     }
 
 
-_NOT_IN_OTHERS = {True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT), False: (Query.SCAN,)}
+_NOT_IN_OTHERS = {
+    True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT),
+    False: (Query.SCAN, Query.TRANSACTION, Query.SCRIPT),
+}

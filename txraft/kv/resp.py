@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import hiredis
 
 from txraft.errors import FatalError, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
-from txraft.kv.values import Aborted, PairsResult, Refused, SetResult, Status
+from txraft.kv.values import Aborted, BigNumber, Boolean, MapResult, MarkedText, PairsResult, Refused, SetResult, Status
 
 Request = list[bytes] | bytes
 """A Redis request is a list of at least one argument. A line is bytes, without the newline."""
@@ -345,6 +345,9 @@ RESP2: Formats = {
     type(None): lambda value: b"$-1\r\n",
     Aborted: lambda value: b"*-1\r\n",
     float: lambda value: _bulk(b"%.17g" % value),
+    Boolean: lambda value: b":%d\r\n" % value.value,
+    BigNumber: lambda value: _bulk(value.text),
+    MarkedText: lambda value: _bulk(value.text),
     Set: _array_head,
     Mapping: lambda pairs: b"*%d\r\n" % (2 * len(pairs)),
 }
@@ -355,6 +358,9 @@ RESP3: Formats = {
     type(None): lambda value: b"_\r\n",
     Aborted: lambda value: b"_\r\n",
     float: lambda value: b",%.17g\r\n" % value,
+    Boolean: lambda value: b"#t\r\n" if value.value else b"#f\r\n",
+    BigNumber: lambda value: b"(%b\r\n" % value.text,
+    MarkedText: lambda value: b"=%d\r\n%b:%b\r\n" % (len(value.text) + 4, value.format, value.text),
     Set: lambda values: b"~%d\r\n" % len(values),
     Mapping: lambda pairs: b"%%%d\r\n" % len(pairs),
 }
@@ -411,7 +417,10 @@ def simple_results(formats: Formats, results: Iterable[object]) -> Iterator[obje
             yield from simple_results(formats, chain.from_iterable(result.items()))
         elif isinstance(result, SetResult):
             yield Raw(formats[Set](result))
-            yield from result
+            yield from simple_results(formats, result)
+        elif isinstance(result, MapResult):
+            yield Raw(formats[Mapping](range(len(result) // 2)))
+            yield from simple_results(formats, result)
         else:
             assert isinstance(result, list | tuple), type(result)
             if isinstance(result, PairsResult) and formats is not RESP3:

@@ -1,9 +1,9 @@
 """
-Lua scripts: EVAL, EVALSHA, their read-only forms, and SCRIPT. `txraft.kv.sandbox` runs them.
+Lua scripts: EVAL, EVALSHA, their read-only forms, and SCRIPT. `txraft.kv.interpreter` runs them.
 
-A script is one command of the log, and runs on every server. The scripts that clients have sent are part of the
-replicated state. So EVALSHA works on every server, and needs only the SHA in the log. If there are too many, those that
-weren't used for longest are dropped.
+A script that may write is one command of the log, and runs on every server. One that only reads is a query. The scripts
+that clients have sent are part of the replicated state. So EVALSHA works on every server, and needs only the SHA in the
+log. If there are too many, those that entries haven't used for longest are dropped.
 
 `redis.call` uses the table of clients' commands. So the log depends on all of `txraft.kv.commands`: what a script gets
 from a command, also the error for an unknown one, may only change with the version of the state machine.
@@ -13,11 +13,18 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from hashlib import sha1
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
+from txraft.kv import sandbox
+from txraft.kv.budget import Budget, OverBudget
 from txraft.kv.calls import Access, Call, CallRefused, Given, integer
+from txraft.kv.capacity import OUT_OF_MEMORY
+from txraft.kv.costs import PRICED, Forecast, reply_cost, search_work
 from txraft.kv.fields import CorruptCommand
+from txraft.kv.interpreter import Interpreter
+from txraft.kv.lua_states import sha1_hex
+from txraft.kv.resp import BrokenStream, split_inline
 from txraft.kv.values import Keyspace, Refused, Status, printable, wrong_arity
 from txraft.users import ANYBODY, User
 
@@ -29,7 +36,14 @@ MAX_SCRIPT_BYTES = 4 * 1024 * 1024
 """How many scripts the state holds, and how long they may be together."""
 
 MAX_WORK = 64 * 1024 * 1024
-"""How many bytes the commands of one script may take and return. Each command counts as 1000 more."""
+"""In version 2: how many bytes the commands of one script may take and return. Each command counts as 1000 more."""
+
+_COMMAND_WORK = 600
+_ARGUMENT_WORK = 60
+_ZADD_WORK = 700
+_WRITE_BYTES = 150
+
+_FLAGS = frozenset(b"allow-cross-slot-keys allow-oom allow-stale no-cluster no-writes".split())
 
 NO_SCRIPT = Refused(b"NOSCRIPT No matching script. Please use EVAL.")
 _NOT_ALLOWED = Refused(b"ERR This Redis command is not allowed from script")
@@ -40,13 +54,9 @@ _NO_KEY = Refused(
 _READ_ONLY = Refused(b"ERR Write commands are not allowed from read-only scripts.")
 
 
-def _name_of(source: bytes) -> bytes:
-    return sha1(source, usedforsecurity=False).hexdigest().encode()
-
-
 def keep_script(keys: Keyspace, source: bytes) -> bytes:
     """Add a script to the state, or mark it as used. Return its SHA."""
-    name, scripts = _name_of(source), keys.scripts
+    name, scripts = sha1_hex(source), keys.scripts
     if name in scripts:
         scripts.move_to_end(name)
         return name
@@ -72,20 +82,59 @@ def _user_of(rights: Sequence[bytes]) -> User:
 
 
 class _Commands:
-    """What `redis.call` does in one script."""
+    """The commands of one script, with the rights of its user."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool) -> None:
-        from txraft.kv.connection import Limits
+        # These import the machine, which imports this module.
+        from txraft.kv import access, commands, connection
 
+        self._access, self._commands, self._connection = access, commands, connection
         try:
             key_bytes, value_bytes, seed, *rights = context.split()
             draw = random.Random(int(seed, 16)).randbytes
-            self._limits = Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
+            self._limits = connection.Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
         except ValueError as error:
             raise CorruptCommand("not the context of a script") from error
         self._keys = keys
         self._is_read_only = is_read_only
-        self._work = 0
+
+    def _find(self, name: bytes) -> Command | None:
+        command = self._commands.find_command(name, max(self._keys.version, 2))
+        # ACL came later, and scripts must do the same on servers of all versions.
+        return None if command is None or command.name == "acl" else command
+
+    def _result_of(self, arguments: Sequence[bytes]) -> object:
+        command, kinds = self._find(arguments[0]), self._commands.Kind
+        if command is None:
+            return Refused(b"ERR Unknown Redis command called from script")
+        if len(arguments) not in command.counts:
+            return Refused(b"ERR Wrong number of args calling Redis command from script")
+        if command.name in _LOCAL:
+            return _LOCAL[command.name](self._keys, arguments)
+        is_write = command.kind is kinds.WRITE
+        if command.name in NAMES or not (is_write or command.kind is kinds.READ or command.name == "keys"):
+            return _NOT_ALLOWED
+        if is_write and self._is_read_only:
+            return _READ_ONLY
+        if refused := self._access.refusal(self._limits.user, command, arguments):
+            return _NO_KEY if refused is self._access.NO_KEY else _NO_COMMAND
+        return self._allowed_result(command, is_write, arguments)
+
+    def _allowed_result(self, command: Command, is_write: bool, arguments: Sequence[bytes]) -> object:
+        try:
+            request = command.handler(self._limits, arguments)
+        except self._connection.WrongRequest as error:
+            return error.reply
+        return self._execute(command, is_write, request)
+
+    def _execute(self, command: Command, is_write: bool, request: bytes) -> object:
+        return self._keys.carry_out(is_write, request)
+
+
+class _CommandsOfVersion2(_Commands):
+    """What `redis.call` does in `txraft.kv.sandbox`."""
+
+    _work = 0
 
     def ask(self, arguments: Sequence[bytes]) -> bytes:
         """
@@ -93,51 +142,60 @@ class _Commands:
 
         :raises TooMuch: the script has done more than it may.
         """
-        from txraft.kv.sandbox import as_reply
-
         self._count(1000 + sum(map(len, arguments)))
-        reply = as_reply(self._carry_out(arguments))
+        reply = sandbox.as_reply(self._result_of(arguments))
         self._count(len(reply))
         return reply
 
-    def _carry_out(self, arguments: Sequence[bytes]) -> object:
-        from txraft.kv.commands import find_command
-
-        command = find_command(arguments[0])
-        # ACL came later, and scripts must do the same on servers of all versions.
-        if command is None or command.name == "acl":
-            return Refused(b"ERR Unknown Redis command called from script")
-        if len(arguments) not in command.counts:
-            return Refused(b"ERR Wrong number of args calling Redis command from script")
-        return self._result_of(command, arguments)
-
-    def _result_of(self, command: Command, arguments: Sequence[bytes]) -> object:
-        from txraft.kv.access import NO_KEY, refusal
-        from txraft.kv.commands import Kind
-        from txraft.kv.connection import WrongRequest
-
-        if command.name in _LOCAL:
-            return _LOCAL[command.name](self._keys, arguments)
-        if command.name in _NAMES or (command.kind not in (Kind.READ, Kind.WRITE) and command.name != "keys"):
-            return _NOT_ALLOWED
-        if command.kind is Kind.WRITE and self._is_read_only:
-            return _READ_ONLY
-        if refused := refusal(self._limits.user, command, arguments):
-            return _NO_KEY if refused is NO_KEY else _NO_COMMAND
-        if command.kind is Kind.SEARCH:
+    def _allowed_result(self, command: Command, is_write: bool, arguments: Sequence[bytes]) -> object:
+        if command.name == "keys":
             self._count(50 * self._keys.count)
-        try:
-            request = command.handler(self._limits, arguments)
-        except WrongRequest as error:
-            return error.reply
-        return self._keys.carry_out(command.kind is Kind.WRITE, request)
+        return super()._allowed_result(command, is_write, arguments)
 
     def _count(self, work: int) -> None:
-        from txraft.kv.sandbox import TooMuch
-
         self._work += work
         if self._work > MAX_WORK:
-            raise TooMuch
+            raise sandbox.TooMuch
+
+
+class _BudgetedCommands(_Commands):
+    """See `txraft.kv.interpreter.Commands`."""
+
+    def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool, budget: Budget) -> None:
+        super().__init__(keys, context, is_read_only)
+        self._budget = budget
+
+    def execute(self, arguments: Sequence[bytes]) -> object:
+        self._budget.spend(_COMMAND_WORK + _ARGUMENT_WORK * len(arguments) + sum(map(len, arguments)) // 8)
+        return self._result_of(arguments)
+
+    def permits(self, arguments: Sequence[bytes]) -> object:
+        self._budget.spend(_COMMAND_WORK + _ARGUMENT_WORK * len(arguments) + sum(map(len, arguments)) // 8)
+        command = self._find(arguments[0])
+        if command is None:
+            return Refused(b"ERR Invalid command passed to redis.acl_check_cmd()")
+        is_complete = len(arguments) in command.counts
+        return int(not (is_complete and self._access.refusal(self._limits.user, command, arguments)))
+
+    def _execute(self, command: Command, is_write: bool, request: bytes) -> object:
+        keys, budget = self._keys, self._budget
+        if is_write and budget.is_query:
+            return _READ_ONLY
+        if is_write:
+            budget.spend(_ZADD_WORK if command.name in ("zadd", "zincrby") else 0, len(request) + _WRITE_BYTES)
+        if command.name.encode() in PRICED or (is_write and budget.copies):
+            self._pay_in_advance(keys.fields_of(is_write, request))
+        result = keys.carry_out(is_write, request)
+        if isinstance(result, list | dict):
+            budget.spend(reply_cost(result)[0])
+        return result
+
+    def _pay_in_advance(self, fields: Sequence[bytes]) -> None:
+        budget, forecast = self._budget, Forecast(self._keys)
+        forecast.add(fields)
+        growth = forecast.growth(budget.copied_keys)
+        work = search_work(self._keys, fields) + forecast.work + 3 * growth.work * budget.copies
+        budget.spend(_COMMAND_WORK + work, forecast.memory + growth.memory * budget.copies)
 
 
 def _ping(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -165,12 +223,84 @@ _LOCAL: dict[str, Callable[[Keyspace, Sequence[bytes]], object]] = {
 """Commands without keys that a script may call. For clients, the server answers these alone."""
 
 
+def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
+    """
+    Return the flags of a first line such as `#!lua flags=no-writes`, or None if there is no such line; and the Lua.
+
+    :raises CallRefused: the line is wrong.
+    """
+    if not script.startswith(b"#!"):
+        return None, script
+    line, newline, rest = script.partition(b"\n")
+    if not newline:
+        raise CallRefused(Refused(b"ERR Invalid script shebang"))
+    try:
+        engine, *options = split_inline(line[:1024])
+    except BrokenStream:
+        raise CallRefused(Refused(b"ERR Invalid engine in script shebang")) from None
+    if engine != b"#!lua" or len(line) > 1024:
+        raise CallRefused(Refused(b"ERR Unexpected engine in script shebang: " + printable(engine)))
+    flags: list[bytes] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise CallRefused(Refused(b"ERR Unknown lua shebang option: " + printable(option)))
+        flags += option[6:].split(b",") if option[6:] else ()
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise CallRefused(Refused(b"ERR Unexpected flag in script shebang: " + printable(flag)))
+    return frozenset(flags), newline + rest
+
+
+def _has_old_rules(keys: Keyspace) -> bool:
+    """Return whether this is an entry of version 2. A query always has a budget."""
+    return keys.version < 3 and keys.budget is None
+
+
+def _interpreter_of(budget: Budget) -> Interpreter:
+    budget.interpreter = budget.interpreter or Interpreter(budget)
+    return budget.interpreter
+
+
+def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool) -> object:
+    """Return the result of a script. Unless this is a query, keep the script if it is valid."""
+    flags, source = _parse_shebang(script)
+    has_no_writes = flags is not None and b"no-writes" in flags
+    if flags is not None and is_read_only and not has_no_writes:
+        return Refused(b"ERR Can not execute a script with write flag using *_ro command.")
+    was_full = keys.is_full
+    if flags is not None and was_full and not has_no_writes:
+        if b"allow-oom" not in flags:
+            return OUT_OF_MEMORY
+        keys.is_full = False
+    with Budget() if keys.budget is None else nullcontext(keys.budget) as budget:
+        commands = _BudgetedCommands(keys, context, is_read_only or has_no_writes, budget)
+        try:
+            budget.spend(len(script) // 2)
+            is_valid, result = _interpreter_of(budget).run(sha1_hex(script), source, given, commands)
+        except OverBudget as error:
+            kept = b"" if is_read_only or has_no_writes or budget.is_query else b"; its writes up to then were made"
+            is_valid, result = False, Refused(b"ERR script stopped: it has reached %b%b" % (error.limit, kept))
+        finally:
+            if flags is not None:
+                keys.is_full = was_full
+        if is_valid and not budget.is_query:
+            keep_script(keys, script)
+    return result
+
+
+def _run_with_old_rules(
+    keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool
+) -> object:
+    result = sandbox.run(script, given[0], given[1], _CommandsOfVersion2(keys, context, is_read_only).ask)
+    if not (isinstance(result, Refused) and result.text.startswith(sandbox.NOT_A_SCRIPT)):
+        keep_script(keys, script)
+    return result
+
+
 def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
     """EVAL script numkeys [key...] [argument...]"""
 
     def evaluate(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-        from txraft.kv.sandbox import NOT_A_SCRIPT, run
-
         context, script, number, *rest = arguments
         if is_by_name and len(script) != 40:
             return NO_SCRIPT
@@ -182,34 +312,52 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
         source = keys.scripts.get(script.lower()) if is_by_name else script
         if source is None:
             return NO_SCRIPT
-        result = run(source, rest[:count], rest[count:], _Commands(keys, context, is_read_only).ask)
-        if not (isinstance(result, Refused) and result.text.startswith(NOT_A_SCRIPT)):
-            keep_script(keys, source)
-        return result
+        run = _run_with_old_rules if _has_old_rules(keys) else _run
+        return run(keys, context, source, [rest[:count], rest[count:]], is_read_only)
 
     return evaluate
 
 
+def _load(keys: Keyspace, script: bytes) -> object:
+    """Keep a script without running it, and return its SHA. A query only checks the script."""
+    if _has_old_rules(keys):
+        return sandbox.check(script) or keep_script(keys, script)
+    name, source = sha1_hex(script), _parse_shebang(script)[1]
+    with Budget() if keys.budget is None else nullcontext(keys.budget) as budget:
+        try:
+            problem = _interpreter_of(budget).check(name, source)
+        except OverBudget as error:
+            return Refused(b"ERR script not loaded: compiling it has reached " + error.limit)
+        return problem or (name if budget.is_query else keep_script(keys, script))
+
+
+def wrong_subcommand(arguments: Sequence[bytes]) -> Refused | None:
+    """Return the error if SCRIPT has no such subcommand, or not with so many arguments. They lack the name SCRIPT."""
+    name, count = arguments[0].upper(), len(arguments) - 1
+    if name not in (b"LOAD", b"EXISTS", b"FLUSH", b"KILL"):
+        return Refused(b"ERR unknown subcommand '%b'. Try SCRIPT HELP." % printable(arguments[0][:128]))
+    if (name == b"LOAD" and count != 1) or (name == b"EXISTS" and not count) or (name == b"KILL" and count):
+        return wrong_arity(f"script|{name.decode().lower()}")
+    return None
+
+
 def _script(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     """SCRIPT LOAD script | EXISTS sha... | FLUSH [ASYNC | SYNC] | KILL"""
-    subcommand, *rest = arguments
-    name = subcommand.upper()
-    if name not in (b"LOAD", b"EXISTS", b"FLUSH", b"KILL"):
-        return Refused(b"ERR unknown subcommand '%b'. Try SCRIPT HELP." % printable(subcommand[:128]))
-    if name == b"FLUSH":
-        if len(rest) > 1 or (rest and rest[0].upper() not in (b"SYNC", b"ASYNC")):
-            return Refused(b"ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-        keys.scripts.clear()
-        return True
-    if (name == b"LOAD" and len(rest) != 1) or (name == b"EXISTS" and not rest) or (name == b"KILL" and rest):
-        return wrong_arity(f"script|{name.decode().lower()}")
+    if refused := wrong_subcommand(arguments):
+        return refused
+    name, rest = arguments[0].upper(), arguments[1:]
+    if name == b"LOAD":
+        return _load(keys, rest[0])
     if name == b"EXISTS":
         return [int(sha.lower() in keys.scripts) for sha in rest]
     if name == b"KILL":
         return Refused(b"NOTBUSY No scripts in execution right now.")
-    from txraft.kv.sandbox import check
-
-    return check(rest[0]) or keep_script(keys, rest[0])
+    if len(rest) > 1 or (rest and rest[0].upper() not in (b"SYNC", b"ASYNC")):
+        return Refused(b"ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    if keys.budget is not None and keys.budget.is_query:
+        return _READ_ONLY
+    keys.scripts.clear()
+    return True
 
 
 _NO_KEYS = (0, 0, 0)
@@ -221,4 +369,4 @@ CALLS = (
     Call("evalsha_ro", -3, Access.WRITE, _eval(True, True), _NO_KEYS, Given.CONTEXT),
     Call("script", -2, Access.WRITE, _script, _NO_KEYS),
 )
-_NAMES = frozenset(call.name for call in CALLS)
+NAMES = frozenset(call.name for call in CALLS)

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 import re
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
+from txraft.kv.budget import Budget
 from txraft.kv.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.deadlines import Clock, Deadlines
 from txraft.kv.garbage import Garbage
@@ -40,6 +41,29 @@ class SetResult(list[bytes]):
 
 class PairsResult(list[tuple[bytes, object]]):
     """Members with their scores. RESP3 has an array for each pair, and RESP2 one flat array."""
+
+
+class MapResult(list[object]):
+    """A map that a script returns, as key, value, key, value... Its keys may be of any type, and may repeat."""
+
+
+class Boolean(NamedTuple):
+    """RESP3's true or false, which a script returns."""
+
+    value: bool
+
+
+class BigNumber(NamedTuple):
+    """RESP3's number of any length, which a script returns."""
+
+    text: bytes
+
+
+class MarkedText(NamedTuple):
+    """RESP3's verbatim string, which a script returns. `format` has three bytes, such as `txt`."""
+
+    text: bytes
+    format: bytes
 
 
 class Aborted(NamedTuple):
@@ -140,6 +164,7 @@ class Keyspace:
     :ivar version: the version whose rules apply at this point of the log, see `txraft.kv.versions`.
     :ivar max_bytes: the limit for `used_bytes`, see `txraft.kv.capacity`. 0: there is none.
     :ivar is_full: whether the present entry may add no more data.
+    :ivar budget: that of the transaction or script query that is running. None at other times, and in version 2.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
     :ivar now_ms: in a command, the time of its entry, see `Clock`. In a query, the server's own clock may be ahead.
     :ivar notify: called with the event and the key of each change. None if nobody wants to know.
@@ -152,6 +177,7 @@ class Keyspace:
         self.used_bytes = 0
         self.max_bytes = 0
         self.is_full = False
+        self.budget: Budget | None = None
         self._garbage = Garbage()
         self._images = 0
         self._deadlines = Deadlines()
@@ -174,6 +200,14 @@ class Keyspace:
     def carry_out(self, is_command: bool, request: bytes) -> object:
         """Return the result of a command or query that is part of another command. If it fails, that is its result."""
         raise NotImplementedError
+
+    def fields_of(self, is_command: bool, request: bytes) -> list[bytes]:
+        """Return the name and the arguments of a command or query, as far as `txraft.kv.costs` needs them."""
+        raise NotImplementedError
+
+    def names(self) -> Iterable[bytes]:
+        """Return all keys, also those that have expired but aren't removed yet."""
+        return self._state.keys()
 
     def _is_over(self, key: bytes) -> bool:
         """Return whether `key` has ended. Ask only if `_has_ended`, to save time."""
