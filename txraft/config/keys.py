@@ -176,8 +176,9 @@ class Config:
     )
     snapshot_ratio: int = key(
         whole(1, 1000),
-        "4",
-        "See snapshot_log_bytes. Raise it to write a large state less often. The log then needs more disk space.",
+        "1",
+        "See snapshot_log_bytes. Raise it to write a large state less often. The log then needs more memory and disk "
+        "space.",
     )
     snapshot_log_limit: int = key(
         whole(2, 1000),

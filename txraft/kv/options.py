@@ -32,6 +32,19 @@ def _parse_client_address(text: str) -> str:
     return format_address(host, port)
 
 
+_STATE_SIZE = size(0)
+_LEAST_STATE_BYTES = 4096
+
+
+def _parse_state_size(text: str) -> int | None:
+    if not text:
+        return None
+    number: int = _STATE_SIZE.parse(text)
+    if 0 < number < _LEAST_STATE_BYTES:
+        raise ValueError("is too small for any data; write the unit, such as 2 GiB, or 0 for no limit")
+    return number
+
+
 @attrs.frozen
 class KeyValueOptions:
     """The values of all keys, without the prefix: `port` is `kv_port`. Sizes are in bytes."""
@@ -80,6 +93,13 @@ class KeyValueOptions:
         "0",
         "A client that sends no request for this long is disconnected. 0 means never. A client whose "
         "machine has vanished is always disconnected after about a minute.",
+    )
+    max_state_bytes: int | None = key(
+        attrs.evolve(_STATE_SIZE, parse=_parse_state_size),
+        "",
+        "How large the data may grow. Above it, writes that add data are refused with OOM. 0 means no limit. The "
+        "leader's value counts for all servers. If it is empty, the cluster keeps its limit: 2 GiB for a new cluster, "
+        "none for one that txraft 0.2 or earlier has started. Give each server three times as much memory.",
     )
 
     @property

@@ -62,6 +62,7 @@ class KeyValuePlugin:
         from txraft.kv.connection import Context, Limits
         from txraft.kv.server import Bounds
         from txraft.kv.service import KeyValueFactory, KeyValueService
+        from txraft.kv.upkeep import Upkeep
         from txraft.node.logins import Logins
 
         parsed = self._parse(options)
@@ -80,9 +81,11 @@ class KeyValuePlugin:
         clock = cast(IReactorTime, reactor)
         threads: Any = reactor
         node.logins = Logins(node, clock, partial(deferToThreadPool, threads, threads.getThreadPool()), has_keys=True)
-        context = Context(node, machine, limits, logins=node.logins)
+        context = Context(node, machine, limits, logins=node.logins, port=parsed.port)
         factory = KeyValueFactory(context, bounds, parsed.max_connections, clock)
         service = KeyValueService(node, factory, parsed.endpoint, parsed.client_address, clock)
+        Upkeep(node, machine, parsed.max_state_bytes, clock).setServiceParent(service)
+        node.meters.count_clients = lambda: len(context.sessions)
         service.listens_on = parsed.interface, parsed.port
         return service
 

@@ -16,6 +16,7 @@ from pathlib import Path
 _SIOCGIFADDR = 0x8915
 _IFREQ_BYTES = 256
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
+_ZONE = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 MAX_HOST_BYTES = 253
 
 
@@ -123,6 +124,9 @@ def _parse_port(port: str, text: str) -> int:
 
 
 def _canonical_host(host: str, text: str) -> str:
+    # `ipaddress` takes any text as the zone of an IPv6 address, also line breaks.
+    if "%" in host and not _ZONE.fullmatch(host.partition("%")[2]):
+        raise ValueError(f"{text!r}: the part after % is not the name or number of a network interface")
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:

@@ -45,7 +45,7 @@ class NodeSettings:
     log_keep_entries: int = 10_000
     snapshot_hold_bytes: int = 256 << 20
     snapshot_log_bytes: int = 64 << 20
-    snapshot_ratio: int = 4
+    snapshot_ratio: int = 1
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
     check_percent: int = 2
