@@ -4,7 +4,7 @@ A replicated key-value store for Redis clients and telnet.
 - `machine`: the state machine, its commands as bytes, and its snapshots.
 - `versions`: what began with which version of the machine.
 - `values`: the keys with their values, and the types of results. `containers` has the collections.
-- `capacity`: the limit of the state. `garbage` frees large values in slices.
+- `capacity`: the limit of the state. `garbage` frees large values in slices. `upkeep` drives both.
 - `calls`: commands that the machine knows by name. They are in `strings`, `hashes`, `sets` and `sorted_sets`.
 - `decimals`: sums of decimal numbers.
 - `glob`: the patterns of KEYS and SCAN.

@@ -20,13 +20,6 @@ How many keys are removed before an entry. A million keys that end together woul
 All servers must remove the same ones, so this must never change.
 """
 
-TELL_MS = 60_000
-"""
-While there is a key that ends, the log tells the time at least this often.
-
-After a failure of all servers, time goes on from the last entry. So no key lives much longer because of that.
-"""
-
 _RUN = 1000
 _TOLERANCE_MS = 20
 

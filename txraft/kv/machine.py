@@ -40,11 +40,12 @@ from typing import Any
 from zlib import crc32
 
 import attrs
-from zope.interface import implementer
+from zope.interface import alsoProvides, implementer
 
 from txraft.interfaces import (
     IComparedMachine,
     IPreparedRestore,
+    ISlicedMachine,
     ISnapshotImage,
     IStateMachine,
     ITimedStateMachine,
@@ -56,7 +57,7 @@ from txraft.kv.budget import Budget
 from txraft.kv.calls import Access, Call, CallRefused, Steps, begun, matching
 from txraft.kv.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
 from txraft.kv.costs import COPYING, PRICED, Forecast, reply_cost, search_work
-from txraft.kv.deadlines import TELL_MS, Deadlines
+from txraft.kv.deadlines import Deadlines
 from txraft.kv.digest import METHOD, digest_of
 from txraft.kv.fields import CorruptCommand, pack_fields, unpack_fields
 from txraft.kv.glob import glob_matcher
@@ -380,6 +381,9 @@ class KeyValueMachine(Keyspace):
 
     def __init__(self) -> None:
         super().__init__()
+        # The server must go on calling `apply` if a subclass has its own.
+        if type(self).apply is KeyValueMachine.apply:
+            alsoProvides(self, ISlicedMachine)
         self.applied_index = 0
         # The commands of the version in force.
         self._appliers: dict[int, Callable[[KeyValueMachine, bytes], object]] = {}
@@ -457,7 +461,7 @@ class KeyValueMachine(Keyspace):
         if not clock.began_elapsed_ms:
             return 1
         wait_ms = self._deadlines.runs[0][0][0] - clock.now_ms
-        return clock.began_elapsed_ms + clock.now_ms + min(max(wait_ms, 1), TELL_MS)
+        return clock.began_elapsed_ms + clock.now_ms + max(wait_ms, 1)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`. Version 1 doesn't know the time, and its snapshots don't have it."""
@@ -494,6 +498,12 @@ class KeyValueMachine(Keyspace):
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[object]:
         """See `IStateMachine`. Bytes that aren't a command give `CORRUPT`, so that they can't stop the cluster."""
+        return self.apply_until(first_index, commands, time_ms, lambda: False)
+
+    def apply_until(
+        self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
+    ) -> list[object]:
+        """See `ISlicedMachine`."""
         if self._has_looked:
             self._return_to_log(time_ms)
         appliers = self._appliers
@@ -509,9 +519,11 @@ class KeyValueMachine(Keyspace):
                 results.append(WRONG_TYPE)
             except (CorruptCommand, LookupError):
                 results.append(CORRUPT)
+            if is_late():
+                break
         if self._garbage:
             self.free_slice()
-        self.applied_index = first_index + len(commands) - 1
+        self.applied_index = first_index + len(results) - 1
         return results
 
     def _apply_when_full(self, command: bytes) -> object:

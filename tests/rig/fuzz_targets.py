@@ -1,0 +1,181 @@
+"""What `tests.rig.fuzz` tries: for each parser, a function that takes any bytes and checks the outcome."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from txraft import Machine, command, query
+from txraft.client import wire
+from txraft.errors import ProtocolError
+from txraft.framing import frame
+from txraft.kv import glob
+from txraft.kv.calls import CallRefused
+from txraft.kv.commands import COMMANDS, Kind, find_command
+from txraft.kv.connection import Limits, WrongRequest
+from txraft.kv.decimals import add_decimals
+from txraft.kv.machine import CORRUPT, KeyValueMachine
+from txraft.kv.resp import BrokenStream, Request, RequestSplitter, split_inline
+from txraft.kv.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
+from txraft.kv.versions import VERSION
+from txraft.typed.calls import encode_call
+from txraft.typed.state_machine import TypedStateMachine
+
+_MAX_BYTES = 1 << 20
+_LIMITS = Limits(16 << 10, 512 << 10, lambda: bytes(8))
+
+
+class Target(NamedTuple):
+    """`check` raises if a parser is wrong. The fuzzer begins with `seeds`. `us_per_byte` is the CPU time allowed."""
+
+    check: Callable[[bytes], None]
+    seeds: Sequence[bytes]
+    us_per_byte: float = 5
+
+
+def _requests(pieces: Sequence[bytes]) -> tuple[list[Request], bool]:
+    splitter = RequestSplitter(_MAX_BYTES)
+    requests: list[Request] = []
+    try:
+        for piece in pieces:
+            splitter.split(piece, requests)
+    except BrokenStream:
+        return requests, True
+    return requests, False
+
+
+def check_resp(data: bytes) -> None:
+    """A valid stream has the same requests, however it is cut."""
+    whole, is_broken = _requests([data])
+    step = len(data) // 40 + 1
+    cut, is_cut_broken = _requests([data[at : at + step] for at in range(0, len(data), step)])
+    assert is_broken or is_cut_broken or whole == cut, (whole, cut)
+    for request in whole:
+        if isinstance(request, bytes):
+            with suppress(BrokenStream):
+                split_inline(request)
+
+
+def check_numbers(data: bytes) -> None:
+    """What is accepted has the value that Python reads."""
+    score, number = parse_score(data), parse_integer(data)
+    assert score is None or (score == float(data) and not math.isnan(score))
+    assert number is None or (number == int(data) and score is not None)
+    old, _, amount = data.partition(b" ")
+    with suppress(CallRefused):
+        total = add_decimals(old, amount or old, NOT_A_FLOAT, VERSION)
+        assert add_decimals(total, b"0", NOT_A_FLOAT, VERSION) == total
+
+
+def check_globs(data: bytes) -> None:
+    """The two ways to match agree."""
+    pattern, _, key = data.partition(b"\n")
+    pattern = pattern[: glob.MAX_PATTERN_BYTES]
+    is_match = bool(glob.glob_matcher.__wrapped__(pattern)(key))
+    if len(data) < 1000:
+        segments = glob._segments(pattern)
+        assert is_match == bool(glob._expression(segments)(key)) == glob._automaton(segments)(key)
+
+
+def _new_machine() -> KeyValueMachine:
+    machine = KeyValueMachine()
+    assert machine.upgrade is not None
+    machine.apply(1, [machine.upgrade], 0)
+    return machine
+
+
+def _ask(machine: KeyValueMachine, arguments: Sequence[bytes]) -> object:
+    found = find_command(arguments[0]) if arguments else None
+    if found is None or found.kind is Kind.LOCAL or len(arguments) not in found.counts:
+        return None
+    try:
+        request = found.handler(_LIMITS, arguments)
+    except WrongRequest as error:
+        return error.reply
+    if found.kind is Kind.WRITE:
+        return machine.apply(machine.applied_index + 1, [request], 0)[0]
+    return machine.query(request)
+
+
+def check_commands(data: bytes) -> None:
+    """No command raises, and a server that restores a snapshot counts the same size."""
+    machine, restored = _new_machine(), KeyValueMachine()
+    for line in data.splitlines()[:20]:
+        if not line.lower().lstrip().startswith((b"eval", b"script")):
+            assert _ask(machine, line.split()) is not CORRUPT, line
+    restored.restore(machine.snapshot())
+    assert restored.used_bytes == machine.used_bytes
+
+
+def check_cjson(data: bytes) -> None:
+    """What cjson has written is JSON."""
+    script = b"return cjson.encode(cjson.decode(ARGV[1]))"
+    result = _ask(_new_machine(), [b"eval", script, b"0", data])
+    assert isinstance(result, bytes | Refused), result
+    if isinstance(result, bytes):
+        with suppress(RecursionError):
+            json.loads(result.decode("latin-1"))
+
+
+class _Item(msgspec.Struct):
+    name: str
+    amounts: list[float]
+
+
+class _Shop(Machine):
+    items: dict[str, _Item]
+
+    @command
+    def put(self, item: _Item, count: int, tags: set[str], extra: dict[int, bytes] | None = None) -> int:
+        self.items[item.name] = item
+        return count
+
+    @query
+    def get(self, name: str) -> _Item | None:
+        return self.items.get(name)
+
+
+def check_frames(data: bytes) -> None:
+    """Any stream or message is read or refused, and no call stops a typed machine."""
+    for kind in (wire.Request, wire.Reply):
+        for stream in (data, frame(data) if data else b""):
+            with suppress(ProtocolError):
+                wire.Reader[Any](kind, _MAX_BYTES).feed(stream)
+    machine = TypedStateMachine(_Shop)
+    assert machine.upgrade is not None
+    assert len(machine.apply(1, [machine.upgrade, data], 0)) == 2
+    machine.query(data)
+
+
+def _frame_seeds() -> list[bytes]:
+    shop: Any = _Shop
+    put = encode_call(shop.put, (_Item("a", [1.5]), 1 << 70, {"x"}, {1: b"y"}), {})
+    hello = wire.encode(wire.Hello(wire.VERSION))
+    queries = msgspec.msgpack.encode(wire.Requests([wire.Query(1, put)]))
+    return [put, encode_call(shop.get, ("a",), {}), hello, queries, b"\x91\x91\x91\x01"]
+
+
+_FILLED = b"sadd s a b\nhset h a 1\nzadd z 1 a 2 b\nset k 1 ex 5\n"
+_ARGUMENTS = (b"k 1", b"s s s", b"h a 1", b"z 0 -1")
+
+TARGETS = {
+    "resp": Target(
+        check_resp,
+        [b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n", b"*-1\r\n*0\r\nget a\n", b"SET \"a\\x41\" 'b'\r\n", b"*10\r\n$0\r\n\r\n"],
+        us_per_byte=30,
+    ),
+    "numbers": Target(check_numbers, [b"111x", b"-1.5e+10 .25", b"+inf", b"9223372036854775807", b"1e4932 1e4932"]),
+    "globs": Target(check_globs, [b"*a?[^b-d]\\**\naaxe*", b"*aaab*\naaaa", b"[\x00-\xff]\na"]),
+    "commands": Target(
+        check_commands,
+        [b"%b%b %b" % (_FILLED, name, rest) for name in COMMANDS if name.islower() for rest in _ARGUMENTS],
+        us_per_byte=10,
+    ),
+    "cjson": Target(check_cjson, [b'{"a":[1,-2.5e3,true,null],"b":"\\u00e9\\n\x7f"}', b"[[[]]]"], us_per_byte=10),
+    "frames": Target(check_frames, _frame_seeds()),
+}
