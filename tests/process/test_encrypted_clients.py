@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import pathlib
 import re
 import resource
+import shutil
 import socket
 import ssl
 import urllib.error
@@ -26,6 +28,7 @@ from txraft.client import AsyncClient, connect
 from txraft.errors import Unavailable
 from txraft.net.certificates import Pair, make_authority, make_operator_certificate
 from txraft.net.client_tls import make_context
+from txraft.passwords import PasswordHash
 
 pytestmark = pytest.mark.process
 
@@ -154,6 +157,49 @@ def test_redis_clients_and_operators_need_a_certificate(tmp_path: pathlib.Path, 
     with redis.Redis(port=port, ssl=True, ssl_ca_certs=f"{made.alice}/ca.pem", **files) as client:
         assert client.set("long", b"x" * 500_000)
         assert client.get("long") == b"x" * 500_000
+
+
+def test_a_client_needs_no_certificate_only_while_it_needs_a_password(
+    tmp_path: pathlib.Path, stack: contextlib.ExitStack
+) -> None:
+    made = start(tmp_path, stack, "accept_no_client_certificate=yes")
+    port, olga = made.server.client_port, make_context(made.olga)
+    ENCRYPTION[port] = make_context(made.alice)
+    leader_of([made.server])
+    (tmp_path / "public").mkdir()
+    authority = shutil.copy(made.certs / "ca.pem", tmp_path / "public")
+    anonymous = make_context(str(tmp_path / "public"))
+
+    def add_user(**fields: str) -> None:
+        url, body = f"https://127.0.0.1:{made.http_port}/v1/users/add", json.dumps(fields).encode()
+        request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
+        urllib.request.urlopen(request, timeout=30, context=olga).close()
+
+    assert answer(port, b"GET x\r\n", anonymous) == b""
+    add_user(name="ann", password=str(PasswordHash.of(b"correct-horse")))
+    assert answer(port, b"GET x\r\n", anonymous).startswith(b"-NOAUTH")
+    with redis.from_url(f"rediss://ann:correct-horse@127.0.0.1:{port}", ssl_ca_certs=authority) as client:
+        assert client.set("x", "1")
+    assert answer(made.http_port, b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", anonymous) == b""
+
+    with anonymous.wrap_socket(socket.create_connection(("127.0.0.1", port), timeout=30)) as lurking:
+        lurking.sendall(b"GET x\r\n")
+        assert lurking.recv(100).startswith(b"-NOAUTH")
+        add_user(name="default", password="")
+        with contextlib.suppress(ConnectionError, ssl.SSLError):
+            lurking.sendall(b"GET x\r\n")
+            assert lurking.recv(100) == b""
+    assert answer(port, b"GET x\r\n", anonymous) == b""
+
+
+def test_refused_txt_takes_effect_without_a_signal(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
+    made = start(tmp_path, stack)
+    port, alice = made.server.client_port, make_context(made.alice)
+    wait_until(lambda: answer(port, b"get x\r\n", alice).startswith(b"OK"), "a leader")
+    (made.certs / made.server_id / "refused.txt").write_text('"Alice"  # reported by olga\r\n', "utf-8-sig")
+    wait_until(lambda: answer(port, b"get x\r\n", alice) == b"", "alice is locked out")
+    assert "refused.txt locks out alice\n" in (tmp_path / "output").read_text()
+    assert re.search(r"(?m)^locked out +alice$", run([*RAFTCTL, "status"], tmp_path).stdout)
 
 
 @pytest.mark.long
@@ -347,5 +393,5 @@ def test_typed_clients_need_a_certificate(
     for tls_dir in (None, *refused_certificates(made.certs)):
         with connect(Bank, address, timeout=1, tls_dir=tls_dir) as stranger, pytest.raises(Unavailable):
             stranger.balance("ann")
-    with pytest.raises(ValueError, match="tls_dir: /.*/nowhere/ca"):
+    with pytest.raises(ValueError, match=r"tls_dir: /.*/nowhere/ca"):
         connect(Bank, address, tls_dir="nowhere")
