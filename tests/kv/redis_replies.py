@@ -21,7 +21,7 @@ def parse(data: bytes, at: int = 0) -> tuple[Reply, int]:
     """Return the reply at `at`, as its type and its value, and where the next one starts."""
     end = data.index(b"\r\n", at)
     kind, text, at = chr(data[at]), data[at + 1 : end], end + 2
-    if kind == "$" and text != b"-1":
+    if kind in "$=" and text != b"-1":
         return (kind, data[at : at + int(text)]), at + int(text) + 2
     if kind not in "*~%" or text == b"-1":
         return (kind, text), at

@@ -35,9 +35,11 @@ class GlobTests(SynchronousTestCase):
             (b"*a*a", [b"aa", b"baba"], [b"a"]),
             (b"*ab*ab", [b"abab"], [b"aab", b"ab"]),
         ]:
-            matches = glob_matcher(pattern)
-            self.assertEqual([key for key in matching if not matches(key)], [], pattern)
-            self.assertEqual([key for key in others if matches(key)], [], pattern)
+            # A long pattern is matched in another way.
+            for prefix in (b"", b"long" * 20):
+                matches = glob_matcher(prefix + pattern)
+                self.assertEqual([key for key in matching if not matches(prefix + key)], [], pattern)
+                self.assertEqual([key for key in others if matches(prefix + key)], [], pattern)
 
     def test_many_stars_do_not_take_exponential_time(self) -> None:
         self.assertFalse(glob_matcher(b"*a" * 400 + b"b")(b"a" * 5000))

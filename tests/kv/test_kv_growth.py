@@ -199,3 +199,32 @@ def test_pipelined_reads_that_run_in_slices_keep_their_order():
     replies = client.send((resp("HLEN", "big") + resp("HSCAN", "big", 0, "MATCH", "7")) * 3)
     server.clock.advance(0)
     assert replies + client.received() == b":5000\r\n*2\r\n$1\r\n0\r\n*2\r\n$1\r\n7\r\n$1\r\nv\r\n" * 3
+
+
+def test_random_keys_exist_and_new_ones_get_their_turn():
+    machine, rng = machine_of(), random.Random(1)
+    machine.apply(2, [pack_set(member, b"") for member in MEMBERS], 0)
+    assert ask(machine, b"randomkey", rng.randbytes(8)) in MEMBERS
+    apply(machine, pack_fields(Op.DELETE, MEMBERS[:2500]))
+    machine.apply(2, [pack_set(b"new" + member, b"") for member in MEMBERS[:2500]], 0)
+    found = {ask(machine, b"randomkey", rng.randbytes(8)) for _ in range(200)}
+    assert len(found) > 150
+    assert all(map(machine.holds, found))
+    assert any(key.startswith(b"new") for key in found)
+
+
+def test_a_script_gets_the_same_random_key_whatever_clients_have_asked():
+    machines = machine_of(), machine_of()
+    for machine in machines:
+        machine.apply(2, [pack_set(member, b"") for member in MEMBERS], 0)
+    ask(machines[0], b"randomkey", bytes(8))
+    for machine in machines:
+        apply(machine, pack_fields(Op.DELETE, MEMBERS[:1000]))
+    script = [b"eval", b"100 100 00", b"return redis.call('randomkey')", b"0"]
+    assert call(machines[0], *script) == call(machines[1], *script) in MEMBERS
+
+
+@pytest.mark.parametrize("name", [b"randomkey", b"hrandfield", b"sintercard"])
+def test_scripts_of_version_2_do_not_know_the_new_commands(name):
+    refused = call(machine_of(2), b"eval", b"100 100 00", b"return redis.pcall(ARGV[1])", b"0", name)
+    assert b"Unknown Redis command" in refused.text

@@ -159,7 +159,24 @@ OBJECT REFCOUNT s | OBJECT REFCOUNT none | MEMORY USAGE none | MEMORY | MEMORY U
 MEMORY USAGE s SAMPLES x | MEMORY USAGE s SAMPLES -1 | MEMORY USAGE none SAMPLES 5 | MEMORY USAGE s WHAT 5
 MEMORY WHAT
 """
+ODD = """
+RANDOMKEY | RANDOMKEY x | SET k 1 | RANDOMKEY | HSET h a 1 | HRANDFIELD h | HRANDFIELD h 0 | HRANDFIELD h 5
+HRANDFIELD h -2 | HRANDFIELD h -2 WITHVALUES | HRANDFIELD h 2 withvalues | HRANDFIELD h x | HRANDFIELD h 1 x
+HRANDFIELD h 1 WITHVALUES x | HRANDFIELD none | HRANDFIELD none -2 WITHVALUES | HRANDFIELD k | HRANDFIELD
+SADD s a b c | SADD t b c d | SINTERCARD 2 s t | SINTERCARD 2 s t LIMIT 1 | SINTERCARD 2 s t LIMIT 0
+SINTERCARD 2 s t LIMIT 9 limit 1 | SINTERCARD 2 s t LIMIT -1 | SINTERCARD 2 s t LIMIT | SINTERCARD 1 s t
+SINTERCARD 3 s t | SINTERCARD 0 s | SINTERCARD x s | SINTERCARD 2 s none | SINTERCARD 2 none k | COMMAND GETKEYS
+COMMAND GETKEYS get | COMMAND GETKEYS get k | COMMAND GETKEYS get k l | COMMAND GETKEYS what k | COMMAND GETKEYS ping x
+COMMAND GETKEYS mset a 1 b 2 | COMMAND GETKEYS eval x 2 a b c | COMMAND GETKEYS eval x 0 | COMMAND GETKEYS eval x 3 a
+COMMAND GETKEYS sintercard 2 a b LIMIT 1 | COMMAND GETKEYS sintercard 3 a b | COMMAND GETKEYS memory usage k
+INCRBYFLOAT f 1e5000 | INCRBYFLOAT f 1e-5000 | INCRBYFLOAT f 0e5000 | INCRBYFLOAT f 1e-4000 | SET g 1e4932
+INCRBYFLOAT g 1e4932 | SET g 1e5000 | INCRBYFLOAT g 1 | HINCRBYFLOAT h f 1e5000 | HINCRBYFLOAT h f 1e-400
+HSET h g 1e4932 | HINCRBYFLOAT h g 1e4932 | ZADD z 1e-400 a | ZADD z 0e-400 a | ZADD z 5e-324 b | ZINCRBY z 1e-400 a
+CLIENT LIST ID 99999 | CLIENT LIST ID x | CLIENT LIST ID | CLIENT LIST TYPE master | CLIENT LIST TYPE pubsub
+CLIENT LIST TYPE what | CLIENT LIST x | HELLO 3 nonsense | HELLO 3 SETNAME | INFO nothing | WAIT 0 x
+"""
 TABLES = {
+    "odd": ODD,
     "expiry": EXPIRY,
     "hashes": HASHES,
     "objects": OBJECTS,
@@ -270,3 +287,4 @@ def test_monitoring_finds_the_fields_of_redis_in_info(port: int) -> None:
     ours = {each for each in fields(client.ask("INFO")) if not each[1].startswith(("raft_", "slave"))}
     assert ours - fields(ask(port, resp("INFO"))) == {("# Server", "server_id")}
     assert {name for _, name in ours} >= {"uptime_in_seconds", "maxclients", "used_memory_rss", "used_cpu_user", "db0"}
+    assert {name for _, name in ours} >= {"arch_bits", "run_id", "tcp_port", "maxmemory_policy"}

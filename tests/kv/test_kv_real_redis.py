@@ -33,6 +33,8 @@ SCRIPTS = [
     b"PING\r\nfoo 1 'a b'\r\nGET\r\n+OK\r\n",
     # Commands that aren't arrays of bulk strings, or have no arguments.
     b"*0\r\n" + resp("PING"),
+    b"*-1\r\n*-25\r\nPING\r\n*-1\r\n" + resp("ECHO", "*-1\r\n") + b"*-1\r\n",
+    b"*-x\r\n",
     # Errors and the connection.
     b"SELECT 0\r\nSELECT 99\r\nSELECT 0\r\n",
     b"SELECT x\r\nSELECT 0\r\n",

@@ -75,10 +75,10 @@ def test_info_tells_the_memory_on_systems_without_linux_files(client: Client, mo
     assert int(client.ask("INFO", "memory").partition(b"used_memory:")[2].split()[0]) > 1 << 20
 
 
-@pytest.mark.parametrize("name", ["ACL", "CLIENT", "CLUSTER", "COMMAND", "CONFIG"])
+@pytest.mark.parametrize("name", ["ACL", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "MEMORY", "OBJECT"])
 def test_the_help_that_an_error_names_exists(client: Client, name: str) -> None:
     assert client.ask(name, "WHAT") == b"-ERR unknown subcommand 'WHAT'. Try %b HELP.\r\n" % name.encode()
-    assert client.ask(name, "HELP").startswith(b"*1\r\n+%b has the subcommands " % name.encode())
+    assert client.ask(name, "HELP").startswith(b"*1\r\n+%b has the subcommand" % name.encode())
 
 
 def test_config_get_takes_patterns_and_config_set_names_raft_conf(client: Client) -> None:
@@ -86,3 +86,24 @@ def test_config_get_takes_patterns_and_config_set_names_raft_conf(client: Client
         b"*6\r\n$11\r\nappendfsync\r\n$6\r\nalways\r\n$10\r\nappendonly\r\n$3\r\nyes\r\n$4\r\nsave\r\n$0\r\n\r\n"
     )
     assert client.ask("CONFIG", "SET", "save", "") == b"-ERR CONFIG SET is not supported; change raft.conf\r\n"
+
+
+@pytest.mark.parametrize("line", ["INFO", "CLIENT INFO", "CLIENT LIST ID 1", "CLUSTER NODES", "CLUSTER INFO"])
+def test_texts_for_people_are_verbatim_strings_in_resp3(client: Client, line: str) -> None:
+    assert client.ask(*line.split()).startswith(b"$")
+    client.ask("HELLO", "3")
+    head, _, rest = client.ask(*line.split()).partition(b"\r\n")
+    assert (head, rest[:4]) == (b"=%d" % (len(rest) - 2), b"txt:")
+    assert len(rest) > 20
+
+
+def test_config_get_refuses_patterns_that_take_long_to_read(client: Client) -> None:
+    assert (
+        client.ask("CONFIG", "GET", *["[a-z]" * 100] * 3)
+        == b"-ERR the patterns are longer than 1024 bytes together\r\n"
+    )
+
+
+def test_a_value_with_line_breaks_is_one_reply_to_a_plain_line(client: Client) -> None:
+    client.ask("SET", "v", 'one\r\nOK "forged\\"')
+    assert client.send(b'get v\nset v "x\\\nget v\n') == b'OK "one\\r\\nOK \\"forged\\\\\\""\r\n' * 2 + b'OK "x\\\r\n'

@@ -125,3 +125,11 @@ def test_an_unknown_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     with pytest.raises(ValueError, match=r"'eth9' is not a network interface of this machine, and can't be resolved"):
         interface_address("eth9")
+
+
+def test_the_zone_of_an_ipv6_address_is_the_name_of_an_interface() -> None:
+    assert parse_address("[fe80::1%eth0.5]:7", None) == ("fe80::1%eth0.5", 7)
+    for zone in ("a\nforged", "\x1b[2J", "a b", "<b>", ""):
+        with pytest.raises(ValueError, match="network interface") as caught:
+            parse_address(f"[fe80::1%{zone}]:7", None)
+        assert str(caught.value).isprintable()

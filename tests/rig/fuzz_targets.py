@@ -51,6 +51,8 @@ def _requests(pieces: Sequence[bytes]) -> tuple[list[Request], bool]:
 
 def check_resp(data: bytes) -> None:
     """A valid stream has the same requests, however it is cut."""
+    # The splitter holds back what may be the beginning of a header, until another byte comes.
+    data += b"\n"
     whole, is_broken = _requests([data])
     step = len(data) // 40 + 1
     cut, is_cut_broken = _requests([data[at : at + step] for at in range(0, len(data), step)])

@@ -147,7 +147,8 @@ class Config:
         whole(0, 1_000_000_000),
         "10000",
         "How many entries to keep in the log after a snapshot covers them. A server that is slightly behind then needs "
-        "no snapshot. The server never keeps more of them than snapshot_log_bytes.",
+        "no snapshot. They stay in memory, so they are limited to a quarter of snapshot_log_bytes, or 1 MiB if that "
+        "is more.",
     )
     fsync: bool = key(
         YES_NO,

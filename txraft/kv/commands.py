@@ -121,7 +121,8 @@ class Command:
         """Return the keys of a request with a valid number of arguments."""
         first, last, step = self.keys
         if self.keys == COUNTED_KEYS:
-            last = first + max(parse_integer(arguments[first - 1]) or 0, 0) - 1
+            count = parse_integer(arguments[first - 1]) or 0
+            return arguments[first : first + count] if 0 < count <= len(arguments) - first else ()
         return arguments[first : last + 1 or None : step] if first else ()
 
 
@@ -371,7 +372,7 @@ def _describe_table(arguments: Arguments) -> object:
         return [_described(command) for command in _TABLE]
     subcommand, names = arguments[1].upper(), arguments[2:]
     if subcommand == b"GETKEYS":
-        return _keys_of_request(names) if names else wrong_arity("command|getkeys")
+        return _keys_of_request(names) if len(names) > 1 else wrong_arity("command|getkeys")
     if subcommand == b"INFO":
         wanted = map(find_command, names) if names else _TABLE
         return [_described(command) if command else None for command in wanted]

@@ -66,7 +66,7 @@ def _hmget(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _hgetall(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return dict(_fields(keys, arguments[0]))
+    return dict.copy(_fields(keys, arguments[0]))
 
 
 def _hkeys(keys: Keyspace, arguments: Sequence[bytes]) -> object:

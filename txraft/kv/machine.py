@@ -508,7 +508,7 @@ class KeyValueMachine(Keyspace):
             self._return_to_log(time_ms)
         appliers = self._appliers
         results: list[object] = []
-        self._batch = (first_index, results)
+        self._batch, self._is_in_entry = (first_index, results), True
         for command in commands:
             try:
                 if self.used_bytes > self.max_bytes > 0:
@@ -538,6 +538,7 @@ class KeyValueMachine(Keyspace):
 
     def query(self, request: bytes) -> object:
         """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
+        self._is_in_entry = False
         if self._deadlines:
             self._look_at_clock()
         try:
@@ -764,7 +765,8 @@ class KeyValueMachine(Keyspace):
 
     def _replace_state(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int) -> None:
         parts = [self._state, self._deadlines, *self._deadlines.runs, self._order[1] if self._order else []]
-        self._garbage.add(parts, self.used_bytes, used_bytes)
+        self._garbage.add([*parts, self._listed], self.used_bytes, used_bytes)
+        self._listed = []
         self._state, self._deadlines, self.used_bytes, self._order = state, deadlines, used_bytes, None
 
     def free_slice(self) -> bool:

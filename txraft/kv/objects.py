@@ -16,6 +16,7 @@ from txraft.kv.values import (
     SYNTAX_ERROR,
     Keyspace,
     Refused,
+    Status,
     parse_integer,
     printable,
     wrong_arity,
@@ -32,7 +33,7 @@ def _memory(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     """MEMORY USAGE key [SAMPLES count]"""
     subcommand, *rest = arguments
     if subcommand.upper() != b"USAGE":
-        return _unknown("MEMORY", subcommand)
+        return _unknown(keys, b"MEMORY", subcommand)
     if not rest:
         return wrong_arity("memory|usage")
     key, *options = rest
@@ -67,7 +68,7 @@ def _object(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     subcommand, *rest = arguments
     answer = _ANSWERS.get(subcommand.upper())
     if answer is None:
-        return _unknown("OBJECT", subcommand)
+        return _unknown(keys, b"OBJECT", subcommand)
     if len(rest) != 1:
         return wrong_arity(f"object|{subcommand.decode().lower()}")
     value = keys.get(rest[0])
@@ -103,8 +104,16 @@ _ANSWERS: dict[bytes, Callable[[object], object]] = {
 }
 
 
-def _unknown(command: str, subcommand: bytes) -> Refused:
-    return Refused(b"ERR unknown subcommand '%b'. Try %b HELP." % (printable(subcommand[:128]), command.encode()))
+_HELP = {
+    b"MEMORY": b"MEMORY has the subcommand USAGE.",
+    b"OBJECT": b"OBJECT has the subcommands ENCODING, FREQ, IDLETIME and REFCOUNT.",
+}
+
+
+def _unknown(keys: Keyspace, command: bytes, subcommand: bytes) -> object:
+    if subcommand.upper() == b"HELP" and keys.version >= 3:
+        return [Status(_HELP[command])]
+    return Refused(b"ERR unknown subcommand '%b'. Try %b HELP." % (printable(subcommand[:128]), command))
 
 
 CALLS = (

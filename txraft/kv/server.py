@@ -174,8 +174,8 @@ def _memory_of(result: object) -> int:
     if type(result) is bytes:
         return 32 + len(result)
     if isinstance(result, dict):
-        step = len(result) // _SAMPLE + 1
-        return 32 + step * sum(map(_memory_of, chain.from_iterable(islice(result.items(), 0, None, step))))
+        some = sum(map(_memory_of, chain.from_iterable(islice(result.items(), _SAMPLE))))
+        return 32 + some * max(len(result), _SAMPLE) // _SAMPLE
     if isinstance(result, list | tuple):
         step = len(result) // _SAMPLE + 1
         return 32 + step * sum(map(_memory_of, result[::step]))

@@ -186,8 +186,10 @@ def wait(session: Session, arguments: Arguments) -> object:
     A write is acknowledged when a majority has it. So there is nothing to wait for.
     """
     wanted, timeout_ms = parse_integer(arguments[1]), parse_integer(arguments[2])
-    if wanted is None or timeout_ms is None:
+    if wanted is None:
         return NOT_AN_INTEGER
+    if timeout_ms is None:
+        return Refused(b"ERR timeout is not an integer or out of range")
     if timeout_ms < 0:
         return Refused(b"ERR timeout is negative")
     return lambda: sum(member.role == "voter" for member in session.context.node.status().members) // 2

@@ -139,7 +139,7 @@ def _copy(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _randomkey(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return keys.key_at(draw_from(arguments[0])())
+    return keys.random_key(draw_from(arguments[0]))
 
 
 _TWO_KEYS = (1, 2, 1)

@@ -136,6 +136,8 @@ def size_of(key: bytes, value: bytes | Collection) -> int:
     return KEY_BYTES + len(key) + (len(value) if isinstance(value, bytes) else value.counted)
 
 
+_FEW_KEYS = 1000
+
 MAX_WATCHED = 10_000
 """How many keys can be watched at a time. All servers must forget the same ones, so this must never change."""
 
@@ -179,6 +181,10 @@ class Keyspace:
         self.is_full = False
         self.budget: Budget | None = None
         self._garbage = Garbage()
+        self._is_in_entry = False
+        # See `random_key`.
+        self._listed: list[bytes] = []
+        self._draws_left = 0
         self._images = 0
         self._deadlines = Deadlines()
         self._clock = Clock()
@@ -233,9 +239,22 @@ class Keyspace:
         """Return whether there is a value, of any type."""
         return key in self._state and not (self._has_ended and self._is_over(key))
 
-    def key_at(self, share: float) -> bytes | None:
-        """Return the key after this share of all keys, from 0 to below 1, or None. Cost: a step in C for each."""
-        place = int(share * len(self._state))
+    def random_key(self, draw: Callable[[], float]) -> bytes | None:
+        """
+        Return a random key, or None if there is none. `draw` returns numbers from 0 to below 1.
+
+        A dict can't find its n-th key quickly. So queries share a list of the keys, which may lack the newest ones. An
+        entry must get the same key on every server, and goes through the dict.
+        """
+        size = len(self._state)
+        if not self._is_in_entry and size > _FEW_KEYS:
+            self._draws_left -= 1
+            for _ in range(10 if self._draws_left > 0 and len(self._listed) > size // 2 else 0):
+                if self.holds(key := self._listed[int(draw() * len(self._listed))]):
+                    return key
+            self._garbage.add([self._listed], self.used_bytes, self.used_bytes)
+            self._listed, self._draws_left = list(self._state), size // 100
+        place = int(draw() * size)
         return next(filter(self.holds, chain(islice(self._state, place, None), islice(self._state, place))), None)
 
     def to_change(self, key: bytes, kind: type[Container]) -> Container:

@@ -76,7 +76,7 @@ class NodeSettings:
             max_uncommitted_bytes=self.max_uncommitted_bytes,
             catch_up_rounds=self.server_catch_up_rounds,
             log_keep_entries=self.log_keep_entries,
-            max_kept_bytes=self.snapshot_log_bytes,
+            max_kept_bytes=max(self.snapshot_log_bytes // 4, min(self.snapshot_log_bytes, 1 << 20)),
             max_held_bytes=self.snapshot_hold_bytes,
         )
 
