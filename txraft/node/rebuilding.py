@@ -5,8 +5,8 @@ The server keeps its log, its term and its vote, so it counts for the quorum all
 
 1. From the `Rebuild` entry on, it takes no snapshot. So any snapshot on its disk that includes that entry is another
    server's, and its log reaches back to that snapshot.
-2. It saves its present state in a directory of its own. Its old snapshots follow when the new one is durable.
-3. The leader sends it a snapshot, again and again, until its next report says that it has one.
+2. The leader offers it a snapshot, again and again, until its next report says that it has one.
+3. It first saves its present state in a directory of its own. Its old snapshots follow when the new one is durable.
 4. It restores that snapshot, and applies the later entries again.
 
 Each step follows from the table and the disk. So it goes on after a restart of either server.
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -26,7 +26,7 @@ from twisted.python.failure import Failure
 from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
-from txraft.errors import FatalError, StorageError
+from txraft.errors import StorageError
 from txraft.interfaces import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, ITransport, Snapshot
 from txraft.node.forking import IForker
 from txraft.node.snapshot_taking import SnapshotTaker
@@ -60,53 +60,65 @@ class Rebuilder:
         self._store = store
         self._clock = clock
         self._forker = forker
-        self._saved_index = 0
-        """The rebuild for which the old state is saved."""
-        self._is_busy = False
-        self._retry_at = 0.0
+        self._saved: tuple[int, int] | None = None
+        """The origin of the state that was saved last, and the rebuild that it was saved for."""
+        self._saving = DeferredLock()
         self._taker: SnapshotTaker | None = None
+        self._is_restoring = False
+        self._retry_at = 0.0
 
-    def wants(self, offer: Snapshot, index: int) -> bool:
-        """Return whether to receive a snapshot of entries that this server has, for the rebuild at `index`."""
-        return 0 < index == self._saved_index and offer.meta.last_index >= index
+    def save(self, offer: Snapshot, index: int) -> Deferred[None]:
+        """
+        Keep the present state and its snapshots for good, since `offer` will replace them. Fails with `StorageError`.
 
-    def advance(self, raft: Raft, index: int) -> None:
-        """Begin the next step of the rebuild at `index`, if it is possible now."""
-        if self._is_busy or self._clock.seconds() < self._retry_at:
+        :param index: of the rebuild; 0 if the server differs, and receives the snapshot because it lacks entries.
+        """
+        saved: Deferred[None] = self._saving.run(self._save, offer, (self._state.origin, index))
+        return saved
+
+    async def _save(self, offer: Snapshot, key: tuple[int, int]) -> None:
+        archive: Any = ISnapshotArchive(self._store, None)
+        raft, node = self._node.live_raft(), self._node
+        if archive is None or raft is None or key == self._saved:
             return
-        newest = next(iter(self._store.kept()), None)
-        if newest is not None and index <= newest.meta.last_index <= min(raft.commit_index, raft.log.durable_index):
-            self._run(self._restore(newest))
-        elif self._saved_index != index:
-            self._run(self._save(index))
+        if self._clock.seconds() < self._retry_at:
+            raise StorageError(self.problem)
+        name = f"before-rebuild-{index}" if (index := key[1]) else f"before-snapshot-{offer.meta.last_index}"
+        try:
+            aside = await archive.set_aside(name, offer.meta.last_index)
+            # After a start, the state is still that of the old snapshots.
+            if raft.is_restored and raft.applied_index:
+                settings, describe = node.settings.for_taking(), node.snapshots.describe
+                self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
+                await self._taker.take()
+        except StorageError as error:
+            self._wait(error)
+            raise
+        except Exception as error:
+            # A state that no snapshot can hold may be just what has to be replaced.
+            _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
+        self._saved, self.problem = key, ""
+        _log.info("the old state is kept in {name} in the snapshot directory", name=name)
 
-    def _run(self, step: Any) -> None:
-        self._is_busy = True
-        Deferred.fromCoroutine(step).addBoth(self._ended)
-
-    def _ended(self, failure: Failure | None) -> None:
-        self._is_busy, self._taker = False, None
-        self.problem = failure.getErrorMessage() if failure is not None else ""
-        if failure is None or self._node.live_raft() is None:
-            return
-        if failure.check(FatalError) and not failure.check(StorageError):
-            self._node.on_failure(failure)
-            return
-        self._retry_at = self._clock.seconds() + RETRY_S
+    def _wait(self, error: BaseException) -> None:
+        self.problem, self._retry_at = str(error), self._clock.seconds() + RETRY_S
         _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
 
-    async def _save(self, index: int) -> None:
-        archive: Any = ISnapshotArchive(self._store, None)
-        if archive is not None:
-            name, node = f"before-rebuild-{index}", self._node
-            aside = await archive.set_aside(name, index)
-            settings = node.settings.for_taking()
-            self._taker = SnapshotTaker(
-                self._state, aside, node.snapshots.describe, self._clock, self._forker, settings
-            )
-            await self._taker.take()
-            _log.info("the state before the rebuild is kept in the directory {name}, beside the snapshots", name=name)
-        self._saved_index = index
+    def advance(self, raft: Raft, index: int) -> None:
+        """Restore the snapshot for the rebuild at `index`, if it has arrived."""
+        newest = next(iter(self._store.kept()), None)
+        if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
+            return
+        if index <= newest.meta.last_index <= min(raft.commit_index, raft.log.durable_index):
+            self._is_restoring = True
+            Deferred.fromCoroutine(self._restore(newest)).addBoth(self._ended)
+
+    def _ended(self, failure: Failure | None) -> None:
+        self._is_restoring, self.problem = False, ""
+        if failure is not None and isinstance(failure.value, StorageError):
+            self._wait(failure.value)
+        elif failure is not None:
+            self._node.on_failure(failure)
 
     async def _restore(self, snapshot: Snapshot) -> None:
         try:
@@ -157,7 +169,9 @@ class RebuildSender:
 
         :param rebuilds: the index of the `Rebuild` entry, by server id.
         """
-        wanted = {server_id: index for server_id, index in rebuilds.items() if leader and _can_take(leader, server_id)}
+        wanted = {
+            server_id: index for server_id, index in rebuilds.items() if leader and can_take(leader, server_id, index)
+        }
         for server_id in sorted(self._sending.keys() - wanted.keys()):
             self._end(None, self._sending[server_id])
         for server_id, index in sorted(wanted.items()):
@@ -199,12 +213,12 @@ class RebuildSender:
         self._problems[server_id] = problem
 
 
-def _can_take(leader: Leader, server_id: str) -> bool:
-    """Return whether the server answers, and isn't receiving a snapshot because it lacks entries."""
+def can_take(leader: Leader, server_id: str, index: int) -> bool:
+    """Return whether the server answers, has the `Rebuild` entry, and isn't receiving a snapshot in any case."""
     progress = leader.progress.get(server_id)
     return (
         progress is not None
-        and progress.has_answered
+        and progress.match_index >= index
         and progress.silent_ticks < leader.raft.settings.max_election_ticks
         and progress.state is not ReplicationState.SNAPSHOT
     )

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -27,7 +27,7 @@ from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_f
 from txraft.node.digests import Digest, Digester
 from txraft.node.forking import IForker
 from txraft.node.reason import Reason
-from txraft.node.rebuilding import Rebuilder, RebuildSender
+from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.state import State
 
 if TYPE_CHECKING:
@@ -105,7 +105,16 @@ class Replicas:
 
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
-        return self._rebuilder.wants(offer, self.rebuild_index)
+        return 0 < self.rebuild_index <= offer.meta.last_index
+
+    def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
+        """Keep a state that differs, or that the operator has given up, before a snapshot replaces it."""
+        indexes = [
+            at for at, entry in _unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
+        ]
+        if self._own_alarm is None and not indexes:
+            return succeed(None)
+        return self._rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
     def refusal(self, raft: Raft) -> Quarantined:
         """Return what a quarantined server tells its clients. It names the leader if that one serves."""
@@ -125,7 +134,7 @@ class Replicas:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
             # A server that replays or catches up would digest its state many times, for checks that are over.
-            is_over = any(isinstance(entry, Check) for entry in _unapplied(raft))
+            is_over = any(isinstance(entry, Check) for _, entry in _unapplied(raft))
             if not is_over and not self.rebuild_index and raft.server_id in findings.current.check.members:
                 self._digest(raft, findings.current.at.index)
         self._look_at = 0.0
@@ -204,11 +213,21 @@ class Replicas:
             self._advance_rebuilds(raft, findings, leader)
             while self._waiters and not self._awaited(raft, findings):
                 self._waiters.pop(0).callback(self.status())
-        if leader is not None and self.is_quarantined and now >= self._transfer_at:
-            self._transfer_at = now + RETRY_S
-            leader.reconfiguration.transfer_for_room(leader.progress)
+            if leader is not None and now >= self._transfer_at and (heirs := self._better_leaders(leader, findings)):
+                self._transfer_at = now + RETRY_S
+                leader.reconfiguration.transfer_for_room({heir: leader.progress[heir] for heir in heirs})
         if leader is not None and self._is_check_due(leader, findings, now):
             self._propose_quietly(self._check_entry(raft))
+
+    def _better_leaders(self, leader: Leader, findings: Findings) -> list[str]:
+        """Return the servers that should lead instead of this one; none if this one may stay."""
+        if self.is_quarantined:
+            out = [server_id for server_id, alarm in findings.alarms.items() if alarm.is_quarantined]
+            return [server_id for server_id in leader.progress if server_id not in out]
+        is_needed = any(can_take(leader, server_id, index) for server_id, index in _rebuilds(findings).items())
+        if not is_needed or leader.raft.server_id in findings.sources or self._awaited(leader.raft, findings):
+            return []
+        return [server_id for server_id in findings.sources if server_id in leader.progress]
 
     def _note_staleness(self, raft: Raft, findings: Findings | None, now: float) -> None:
         has_new_members = findings is not None and findings.current.check.members != _members(raft)
@@ -266,8 +285,7 @@ class Replicas:
         if isinstance(raft.role, Leader):
             timeout = raft.settings.max_election_ticks
             down = [server_id for server_id, peer in raft.role.progress.items() if peer.silent_ticks >= timeout]
-        rebuilding = [server_id for server_id, alarm in findings.alarms.items() if alarm.rebuild_index]
-        up = {*raft.membership.members} - {*down, *rebuilding}
+        up = {*raft.membership.members} - {*down, *_rebuilds(findings)}
         return [server_id for server_id in findings.current.missing if server_id in up]
 
     def _why_no_checks(self, raft: Raft, findings: Findings | None) -> str:
@@ -287,12 +305,9 @@ class Replicas:
     def _advance_rebuilds(self, raft: Raft, findings: Findings, leader: Leader | None) -> None:
         if (index := self.rebuild_index) and _is_up_to_date(raft):
             self._rebuilder.advance(raft, index)
-        # A leader that no majority has confirmed could spread a wrong state. The next check decides on it.
+        # A leader that no majority has confirmed could spread a wrong state.
         is_source = raft.server_id in findings.sources and not self.is_quarantined
-        rebuilds = {
-            server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index
-        }
-        self._sender.advance(leader if is_source else None, rebuilds)
+        self._sender.advance(leader if is_source else None, _rebuilds(findings))
 
     def _log_alarms(self, raft: Raft) -> None:
         findings = self._findings
@@ -399,19 +414,24 @@ def _members(raft: Raft) -> dict[str, int]:
     return {server_id: membership.incarnation(server_id) for server_id in sorted(membership.members)}
 
 
+def _rebuilds(findings: Findings) -> dict[str, int]:
+    """Return the index of the `Rebuild` entry for each server that is being rebuilt."""
+    return {server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index}
+
+
 def _cost_s(findings: Findings | None) -> float:
     """Return the highest cost of a digest in the last two rounds."""
     rounds = (findings.current, findings.previous) if findings is not None else ()
     return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000
 
 
-def _unapplied(raft: Raft) -> Iterator[Entry | None]:
-    """Yield the entries of the kind CHECK that this server has yet to apply."""
+def _unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
+    """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
     log = raft.log
     for first_index in range(raft.applied_index + 1, log.last_index + 1, _SCANNED_ENTRIES):
         for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
             if run.kind is EntryKind.CHECK:
-                yield from map(decode, run.commands)
+                yield from enumerate(map(decode, run.commands), run.first_index)
 
 
 def _is_up_to_date(raft: Raft) -> bool:

@@ -259,6 +259,7 @@ class SnapshotReceiver:
     :ivar received_count: how many snapshots have arrived whole.
     :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
     :ivar is_wanted: whether to receive a snapshot although this server has its entries. See `txraft.node.rebuilding`.
+    :ivar before_receiving: fires when a snapshot may be written to the disk.
     """
 
     def __init__(
@@ -278,6 +279,7 @@ class SnapshotReceiver:
         """
         self.received_count = 0
         self.is_wanted: Callable[[Snapshot], bool] = lambda offer: False
+        self.before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
         self.failure = ""
         self._store = store
         self._state = state
@@ -325,9 +327,14 @@ class SnapshotReceiver:
             # An earlier transfer was complete, perhaps from another leader. Either the snapshot is still becoming the
             # state, or it couldn't be read then.
             return succeed(NotNeeded(offer, lambda: self._become(newest).addErrback(self.failed)))
-        self.stop()
-        place = self._store.receive(offer)
+        place: Deferred[Any] = self.before_receiving(raft, offer).addCallback(lambda _: self._place_for(offer))
         return place.addCallbacks(lambda partial: self._begin(sender, offer, partial), self.failed)
+
+    def _place_for(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
+        if self._live_raft() is None:
+            raise ProtocolError("this server is stopping")
+        self.stop()
+        return self._store.receive(offer)
 
     def _begin(self, sender: str, offer: Snapshot, partial: Any) -> Incoming:
         self.stop()

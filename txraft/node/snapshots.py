@@ -117,6 +117,7 @@ class SnapshotKeeper:
         self._sender = SnapshotSender(self._store, transport, clock, self._take_in_time)
         self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install, node.fail_with)
         self.receiver.is_wanted = lambda offer: node.replicas.wants(offer)
+        self.receiver.before_receiving = lambda raft, offer: node.replicas.before_receiving(raft, offer)
         self.taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()

@@ -99,7 +99,13 @@ class Forgetting:
         transport = self._server.transport
         for transfer in transport.transfers if transport is not None else ():
             progress = leader.progress.get(transfer.receiver_id)
-            if transfer not in self._sent and progress is not None and transfer.is_wanted:
+            # A server that is being rebuilt gets offers of a snapshot although it has all entries.
+            if (
+                transfer not in self._sent
+                and progress is not None
+                and transfer.is_wanted
+                and not self._is_rebuilt(transfer)
+            ):
                 self._check_new(raft, transfer, progress)
                 self._sent[transfer] = _Sent(leader, progress, raft.log.last_index)
             sent = self._sent.get(transfer)
@@ -108,6 +114,10 @@ class Forgetting:
                 sent.is_there = transfer.has_arrived or sent.progress.match_index >= last_index
             if transfer.is_wanted and transfer.snapshot.meta.last_index < newest_index:
                 self._rows.add("S09")
+
+    def _is_rebuilt(self, transfer: SimulatedTransfer) -> bool:
+        node = self._server.node
+        return node is not None and transfer.receiver_id in node.replicas.status().rebuilding
 
     def _check_new(self, raft: Raft, transfer: SimulatedTransfer, progress: Progress) -> None:
         """A leader must not send a snapshot to a follower that already has it."""

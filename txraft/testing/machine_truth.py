@@ -45,8 +45,8 @@ class Record:
 
     :ivar digests: digest of all commands and times up to each position. It must be the same on all servers.
     :ivar compares: whether servers that start from now on compare their states.
-    :ivar skews: by server id, bytes that change the server's digest, as if its state differed. A rebuild removes them.
-        None: no test does that, so any alarm is a false one.
+    :ivar skews: by server id, bytes that change the server's digest, as if its state differed. Another server's
+        snapshot removes them. None: no test does that, so any alarm is a false one.
     :param new_machine: returns a new machine.
     :param judging: context manager that ends the run if an invariant is broken in its block.
     """
@@ -267,8 +267,10 @@ class Witness:
         with self._judging():
             node = self._server.node
             is_rebuilt = node is not None and node.replicas.rebuild_index > 0
-            if is_rebuilt and self._record.skews:
-                self._record.skews.pop(self._server_id, None)
+            if node is not None and self._record.skews:
+                received = [each.meta.last_index for at, each in self._record.received if at == self._server_id]
+                if node.snapshots.status().index in received:
+                    self._record.skews.pop(self._server_id, None)
             is_newer = position >= self.position or is_rebuilt
             require(is_newer, "restored from an older snapshot", self._server_id, position, self.position)
             self.position, self._digest = position, digest

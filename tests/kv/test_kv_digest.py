@@ -1,0 +1,46 @@
+"""The digest of the key-value store."""
+
+from __future__ import annotations
+
+from txraft.kv.fields import pack_fields
+from txraft.kv.machine import KeyValueMachine, Op, pack_set, pack_set_expiring
+
+
+def machine_after(*commands):
+    machine = KeyValueMachine()
+    packed = [each if isinstance(each, bytes) else pack_fields(Op.CALL, each.encode().split()) for each in commands]
+    machine.apply(1, [machine.upgrade, *packed], 0)
+    return machine
+
+
+def digest(machine):
+    return machine.digest(lambda count: None)
+
+
+FILLING = [pack_set(b"a", b"1"), pack_set_expiring(b"b", b"1", 9), "hset h x 1 y 2", "sadd s x y", "zadd z 1 x 2 y"]
+
+
+def test_neither_the_order_of_writes_nor_a_restore_changes_the_digest():
+    machine, restored = machine_after(*FILLING), KeyValueMachine()
+    restored.restore(machine.snapshot())
+    backwards = machine_after("zadd z 2 y 1 x", "sadd s y x", "hset h y 2 x 1", *FILLING[1::-1])
+    assert len(machine) == len(FILLING)
+    assert digest(machine) == digest(restored) == digest(backwards)
+
+
+def test_each_change_that_a_client_can_see_changes_its_part():
+    before = digest(machine_after(*FILLING))
+    changes = {
+        "keys and values": [pack_set(b"a", b"2"), pack_set(b"c", b""), "hset h x 2", "sadd s z", "zadd z 1.5 x"],
+        "expiry times": [pack_set_expiring(b"b", b"1", 8), "persist b"],
+    }
+    for part, commands in changes.items():
+        for command in commands:
+            after = digest(machine_after(*FILLING, command))
+            assert [name for name in after if after[name] != before[name]] == [part], command
+
+
+def test_long_values_count_as_much_work():
+    counts = []
+    machine_after(pack_set(b"a", bytes(1 << 20))).digest(counts.append)
+    assert sum(counts) > 1000
