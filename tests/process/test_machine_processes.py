@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
+import re
 import shutil
 import subprocess
 import urllib.request
@@ -17,10 +18,13 @@ from readme import command
 pytestmark = pytest.mark.process
 
 FRAGILE = """
+import os, signal
 from txraft_counter.machine import Counter, CounterPlugin
 
 class Fragile(Counter):
     def add(self, amount):
+        if amount == 66:
+            os.kill(os.getpid(), signal.SIGKILL)
         if amount == 13:
             raise ValueError("unlucky")
         return super().add(amount)
@@ -114,6 +118,26 @@ def wait_for_the_end(servers: list[Server]) -> None:
     wait_until(lambda: sum(server.has_failed for server in servers) == 2, "two servers have failed")
     for server in servers:
         server.stop()
+
+
+@pytest.mark.long
+def test_a_server_that_is_killed_at_an_entry_again_names_it(servers: list[Server]) -> None:
+    server = servers[0]
+    server.configure(f"servers={server.id}", "state_machine=fragile:plugin", f"counter_port={server.port}")
+    server.start()
+    assert ask(leader_of([server]).port, "20") == "20"
+    ask(server.port, "66")
+    for _ in range(2):
+        assert server.process is not None
+        assert server.process.wait(DEADLINE_S) == -9
+        server.start()
+    wait_until(lambda: "raftctl recover --skip-failing" in server.output, "the way out is in the log")
+    [index] = re.findall(r"ended while the state machine applied entry (\d+):", server.output)
+    server.process.wait(DEADLINE_S)
+    recovered = server.raftctl("recover", "--config", "raft.conf", "--skip-failing", typed="txraft\n")
+    assert re.search(rf"{index}\b.*SIGKILL; the command is b'66'", recovered.stdout), recovered
+    server.start()
+    assert leader_of([server]).total() == "20"
 
 
 @pytest.mark.long
