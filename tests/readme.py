@@ -43,7 +43,9 @@ def commands() -> list[str]:
 
 
 def command(start: str) -> str:
-    """Return the command that starts so. It may be on several pages, but there is no other one."""
+    """Return the command that is exactly so, or else the only one that starts so. It may be on several pages."""
+    if start in commands():
+        return start
     [found] = {each for each in commands() if each.startswith(start)}
     return found
 

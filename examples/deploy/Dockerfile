@@ -14,7 +14,7 @@ WORKDIR /app
 USER 10001:10001
 VOLUME /data
 ENV TXRAFT_DATA_DIR=/data/raft
-ENV TXRAFT_METRICS_PORT=29990
-EXPOSE 8877 29921 29922 29990 29998
-HEALTHCHECK CMD ["python", "-c", "import urllib.request as http; http.urlopen('http://127.0.0.1:29990/readyz')"]
+ENV TXRAFT_METRICS_PORT=29923
+EXPOSE 8877 29921 29922 29923 29998
+HEALTHCHECK CMD ["python", "-c", "import urllib.request as http; http.urlopen('http://127.0.0.1:29923/readyz')"]
 CMD ["twistd", "-n", "--pidfile=", "raftcore"]

@@ -44,7 +44,7 @@ spec:
           ports:
             - {name: kv, containerPort: 8877}
             - {name: rpc, containerPort: 29922}
-            - {name: metrics, containerPort: 29990}
+            - {name: metrics, containerPort: 29923}
             - {name: admin, containerPort: 29998}
           # A start may have to wait for DNS, and to read a long log.
           startupProbe:
@@ -83,7 +83,7 @@ spec:
   selector: {app: txraft}
   ports:
     - {name: rpc, port: 29922}
-    - {name: metrics, port: 29990}
+    - {name: metrics, port: 29923}
 ---
 # For clients and operators. It leads only to servers that are ready.
 apiVersion: v1

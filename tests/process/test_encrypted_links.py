@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
+import shutil
 import signal
 import socket
 import ssl
@@ -17,12 +18,14 @@ from real_servers import Server, Writer, assert_all_is_there, leader_of, three_s
 
 from txraft.admin.cli.certs import write_certificates
 from txraft.codec import decode_hello, encode_hello
+from txraft.config.reading import parse_config
 from txraft.core.cluster_id import has_epoch
 from txraft.core.messages import RequestVote
 from txraft.framing import Splitter, frame
 from txraft.net.certificates import Pair, make_server_certificate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
+from txraft.tap import read_tls_dir
 
 pytestmark = pytest.mark.process
 
@@ -102,6 +105,23 @@ def test_the_command_in_the_documentation_writes_what_each_server_needs(tmp_path
     for number in (1, 2, 3):
         own = tmp_path / "certs" / f"10.0.0.{number}:29922"
         assert {path.name for path in own.iterdir()} == {"ca.pem", "server.pem", "server.key"}
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_the_request_in_the_documentation_gives_a_certificate_that_works(tmp_path: pathlib.Path) -> None:
+    """An intermediate authority signs it."""
+    shell, new = make_shell(tmp_path), "openssl req -x509 -newkey ed25519 -noenc"
+    for line in (
+        command("openssl req"),
+        f"{new} -subj /CN=root -keyout ca.key -out ca.pem",
+        f"{new} -subj /CN=middle -keyout middle.key -out middle.pem -CA ca.pem -CAkey ca.key",
+        "openssl x509 -req -in server.csr -copy_extensions copy -CA middle.pem -CAkey middle.key -out leaf.pem",
+        "cat leaf.pem middle.pem > server.pem",
+    ):
+        done = run(shell(line), tmp_path)
+        assert done.returncode == 0, done.stderr
+    credentials = read_tls_dir(parse_config("interface=10.0.0.1\ntls_dir=.", str(tmp_path / "raft.conf")))
+    assert [each.subject.rfc4514_string() for each in credentials.chain] == ["CN=middle"]
 
 
 def test_a_forger_gets_in_without_tls(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:

@@ -54,7 +54,8 @@ RUN_BY = {
     "curl -H 'Content-Type": "test_readme.py",
     "(umask 077; head": "test_http_operators.py",
     "raftctl add --plan": "test_readme_grow.py",
-    "raftctl add 10.0.0.2": "test_readme_grow.py",
+    "raftctl add 10.0.0.4": "test_readme_grow.py",
+    "raftctl health --server": "test_readme_grow.py",
     "raftctl members": "test_readme_grow.py",
     "raftctl transfer": "test_readme_grow.py",
     "raftctl replace": "test_readme_grow.py",
@@ -74,13 +75,19 @@ RUN_BY = {
     "raftctl recover --skip-failing": "test_machine_processes.py",
     "raftctl certs 10.0.0.1:29922 10.0.0.2": "test_encrypted_links.py",
     "raftctl certs --client": "test_encrypted_links.py",
-    "raftctl certs --operator": "test_readme_grow.py",
+    "raftctl init --operator": "test_readme_grow.py",
+    "raftctl init --data-dir": "test_readme_grow.py",
+    "openssl req": "test_encrypted_links.py",
     "raftctl verify": "test_readme_grow.py",
     "raftctl log": "test_readme_grow.py",
     "log_reader": "test_readme_grow.py",
 }
 
 NOT_RUN = {
+    **dict.fromkeys(
+        ("scp ", "apt-get ", "ln -s /opt/", "useradd ", "mv 10.0.0.1 ", "/opt/txraft/", "cp txraft/", "systemctl "),
+        "changes a machine, as root; test_deploy_examples.py runs the commands of the units",
+    ),
     "cd examples/bank/": "test_readme.py runs the next commands there",
     "pip install fastapi uvicorn": "is in the extra `test`",
     "pip install 'txraft[ssh]'": "needs a package index that has txraft",
@@ -98,7 +105,8 @@ class ReadmeTests(SynchronousTestCase):
     def test_every_command_is_run_by_a_test(self) -> None:
         for each in commands():
             starts = [start for start in [*RUN_BY, *NOT_RUN] if each.startswith(start)]
-            self.assertEqual(len(starts), 1, each)
+            self.assertTrue(starts, each)
+            starts.sort(key=len, reverse=True)
             if starts[0] in RUN_BY:
                 [path] = (ROOT / "tests").rglob(RUN_BY[starts[0]])
                 source = path.read_text().split("class ReadmeTests")[-1]
@@ -118,6 +126,8 @@ class ReadmeTests(SynchronousTestCase):
         for excerpt, file in zip(blocks("python"), ("bank.py", "deposit.py"), strict=True):
             self.assertIn(excerpt, (ROOT / "examples" / "bank" / file).read_text())
         pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
+        for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
+            self.assertIn((ROOT / "examples" / "counter" / file).read_text(), blocks(language, "state-machine.md"))
         for file, page in pages:
             self.assertIn((ROOT / "examples" / file).read_text(), blocks("python", page))
 

@@ -22,7 +22,7 @@ from txraft.net.client_tls import make_context
 
 
 class Machines:
-    """10.0.0.1 to 10.0.0.4, each with a directory of its own, in which its server runs."""
+    """10.0.0.1 and so on, each with a directory of its own, in which its server runs."""
 
     def __init__(self, directory: pathlib.Path, shell: Shell, stack: contextlib.ExitStack) -> None:
         rng = random.SystemRandom()
@@ -38,18 +38,18 @@ class Machines:
     def there(self, text: str) -> str:
         return text.replace(self._network, "10.0.0")
 
-    def start(self, number: int, raft_conf: str) -> None:
-        """Start a server with this configuration. It keeps the data directory that it has, if any."""
-        directory = self.directory(number)
-        directory.mkdir(exist_ok=True)
-        (directory / "raft.conf").write_text(self.here(raft_conf))
-        for name in re.findall(r"tls_dir=(.*)", raft_conf):
-            shutil.copytree(self._directory / self.here(name), directory / self.here(name), dirs_exist_ok=True)
+    def init(self, start: str) -> None:
+        """Run the `raftctl init` that starts so, on the operator's machine."""
+        line = self.here(command(start)).replace("/var/lib/txraft", "raft-data")
+        subprocess.run(self._shell(line), cwd=self._directory, env=environment(), check=True)
+
+    def start(self, number: int) -> None:
+        """Start a server. It keeps the data directory that it has, if any."""
         line = "twistd -n --pidfile= raftcore --config raft.conf"
-        self._processes[number] = self._stack.enter_context(started(self._shell(line), directory))
+        self._processes[number] = self._stack.enter_context(started(self._shell(line), self.directory(number)))
 
     def directory(self, number: int) -> pathlib.Path:
-        return self._directory / str(number)
+        return self._directory / self.here(f"10.0.0.{number}")
 
     def lose(self, number: int) -> None:
         self._processes[number].kill()
@@ -70,6 +70,12 @@ class Machines:
         assert result.returncode == 0, result.stdout + result.stderr
         return self.there(result.stdout)
 
+    def answers(self, start: str) -> str:
+        """Do the same as `do`, but return an empty string if the command fails."""
+        with contextlib.suppress(AssertionError):
+            return self.do(start)
+        return ""
+
     def kv(self, number: int, line: str) -> str:
         with pytest.MonkeyPatch.context() as patch:
             patch.setitem(ENCRYPTION, 8877, make_context(str(self._directory / "certs" / "olga")))
@@ -79,48 +85,40 @@ class Machines:
         return re.findall(r"(?m)^(\S+):29922 +(?:voter|leader) ", self.do("raftctl members"))
 
 
-FIRST = blocks("ini", "operate.md")[0]
-"""The raft.conf of the first machine."""
-
-
-def waiting(number: int) -> str:
-    """Return the raft.conf of another machine, which waits until the cluster adds it."""
-    return re.sub(r"(?m)^servers=.*\n", "", FIRST).replace("10.0.0.1", f"10.0.0.{number}")
-
-
 @pytest.fixture
 def machines(shell: Shell, tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> Machines:
-    """Four machines. The first is a cluster of one, and the others can be added."""
+    """A cluster of three machines."""
     machines = Machines(tmp_path, shell, stack)
-    subprocess.run(
-        shell(machines.here(command("raftctl certs --operator"))), cwd=tmp_path, env=environment(), check=True
-    )
+    machines.init("raftctl init --operator")
     shutil.copytree(tmp_path / "certs" / "olga", machines.directory(1) / "certs" / "olga")
-    machines.start(1, FIRST)
-    for number in (2, 3, 4):
-        machines.start(number, waiting(number))
-    wait_until(lambda: machines.kv(1, "set fruit apple").startswith("OK"), "the first leads")
-    wait_until(lambda: "NOT REACHABLE" not in plan_of(machines), "the others have started")
+    for number in (1, 2, 3):
+        machines.start(number)
+    wait_until(lambda: machines.kv(1, "set fruit apple").startswith("OK"), "a leader")
     return machines
 
 
 @pytest.mark.process
 @pytest.mark.long
 def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
-    shown = [line.split() for line in plan_of(machines).splitlines()]
+    wait_until(lambda: machines.answers("raftctl health --server").startswith("Healthy"), "all have caught up")
+    machines.init("raftctl init --data-dir")
+    for number in (4, 5):
+        machines.start(number)
+    wait_until(lambda: machines.answers("raftctl add --plan"), "the new server has started")
+    shown = [line.split() for line in machines.do("raftctl add --plan").splitlines()]
     assert shown == [line.split() for line in transcript("raftctl add --plan")]
-    machines.do("raftctl add 10.0.0.2")
-    assert machines.voters() == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+    machines.do("raftctl add 10.0.0.4")
+    assert machines.voters() == ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"]
     assert machines.do("reconfigure -l").count("succeed") == 2, "it is so already"
     machines.do("raftctl transfer")
     machines.lose(3)
     machines.do("raftctl replace")
-    assert machines.voters() == ["10.0.0.1", "10.0.0.2", "10.0.0.4"]
+    assert machines.voters() == ["10.0.0.1", "10.0.0.2", "10.0.0.4", "10.0.0.5"]
     machines.do("raftctl remove 10.0.0.2")
-    assert machines.voters() == ["10.0.0.1", "10.0.0.4"]
+    assert machines.voters() == ["10.0.0.1", "10.0.0.4", "10.0.0.5"]
     wait_until(lambda: json.loads(machines.do("curl --cacert"))["waiting_for"] == [], "another leads")
     assert machines.do("raftctl why")
-    assert re.search(r"(?m)^server +10\.0\.0\.4:29922$", machines.do("raftctl status --server"))
+    assert re.search(r"(?m)^server +10\.0\.0\.1:29922$", machines.do("raftctl status --server"))
     assert "state-of-today has everything up to entry" in machines.do("raftctl backup")
     assert "10.0.0.5:29922 is a new cluster of one server" in machines.do("raftctl restore")
     assert (machines.directory(1) / "new-data" / "raft.state").exists()
@@ -130,13 +128,12 @@ def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
 @pytest.mark.process
 @pytest.mark.long
 def test_lost_and_moved_servers_come_back(machines: Machines) -> None:
-    machines.do("raftctl add 10.0.0.2")
     machines.do("raftctl snapshot --config")
     machines.do("raftctl snapshot 10.0.0.3")
 
     machines.lose(3)
     shutil.rmtree(machines.directory(3) / "raft-data")
-    machines.start(3, waiting(3))
+    machines.start(3)
     machines.do("raftctl remove 10.0.0.3")
     machines.do("raftctl add 10.0.0.3")
     assert machines.voters() == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
@@ -144,8 +141,10 @@ def test_lost_and_moved_servers_come_back(machines: Machines) -> None:
     machines.lose(3)
     machines.directory(3).rename(machines.directory(9))
     [moved] = blocks("ini", "lost-servers.md")
-    raft_conf = waiting(9).replace("certs/10.0.0.9", "certs/10.0.0.3")
-    machines.start(9, moved + re.sub(r"(?m)^interface=.*\n", "", raft_conf))
+    path = machines.directory(9) / "raft.conf"
+    kept = re.sub(r"(?m)^interface=.*\n", "", machines.there(path.read_text())).replace("=10.0.0.3\n", "=10.0.0.9\n")
+    path.write_text(machines.here(moved + kept))
+    machines.start(9)
     machines.do("raftctl move")
     is_back = r"(?m)^10\.0\.0\.3:29922 at 10\.0\.0\.9:29922 +(voter +(connected|this server)|leader) "
     wait_until(lambda: re.search(is_back, machines.do("raftctl members")), "the server at its new address")
@@ -156,13 +155,6 @@ def test_lost_and_moved_servers_come_back(machines: Machines) -> None:
     assert "term 1 configuration" in machines.do("raftctl log")
     assert "term 1 configuration" in machines.do("log_reader", typed="show\n")
     machines.do("raftctl recover --config", typed="txraft\n")
-    machines.start(1, FIRST)
+    machines.start(1)
     wait_until(lambda: machines.kv(1, "get fruit") == "OK apple", "the recovered server leads")
     assert machines.voters() == ["10.0.0.1"]
-
-
-def plan_of(machines: Machines) -> str:
-    """While a server cannot be reached yet, the plan is one that would fail."""
-    with contextlib.suppress(AssertionError):
-        return machines.do("raftctl add --plan")
-    return "NOT REACHABLE"

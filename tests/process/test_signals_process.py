@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pathlib
-import re
 import shutil
 import signal
 
@@ -66,18 +65,6 @@ def test_the_start_script_keeps_the_server_from_the_first_moment(tmp_path: pathl
         log.rename(tmp_path / "txraft.log.1")
         process.send_signal(signal.SIGHUP)
         wait_until(lambda: log.exists() and "reopened" in log.read_text(), "the new log")
-
-
-def test_the_unit_for_systemd_starts_reloads_and_stops_a_server(tmp_path: pathlib.Path, shell: Shell) -> None:
-    port, output = write_config(tmp_path), tmp_path / "output"
-    [unit] = blocks("systemd", "operate.md")
-    start, reload = (re.search(rf"(?m)^Exec{name}=(.*)$", unit)[1] for name in ("Start", "Reload"))
-    start = start.replace("/opt/txraft/bin/", "").replace("/etc/txraft/", "")
-    with started(shell(start), tmp_path) as process:
-        wait_until(lambda: ask(port, "get nothing") == "OK null", "a leader")
-        assert run(shell(reload.replace("$MAINPID", str(process.pid))), tmp_path).returncode == 0
-        wait_until(lambda: "reloaded from" in output.read_text(), "the signal")
-        assert terminate(process) == -signal.SIGTERM, "which systemd takes for a success"
 
 
 def signals_of(pid: int, field: str) -> int:

@@ -47,6 +47,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             help=f"{what} (default: %(default)s)",
         )
     parser.add_argument(
+        "--metrics-port",
+        metavar="PORT",
+        type=_value_of("rpc_port"),
+        help="serve probes and metrics on this port, over plain HTTP (default: only on the admin port)",
+    )
+    parser.add_argument(
         "--operator",
         metavar="NAME",
         type=certs.client_name,
@@ -77,7 +83,7 @@ def _write_one(options: argparse.Namespace) -> list[str]:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(
         f"{_HEADER}\n# A cluster of one server, which only this machine can reach.\nservers=127.0.0.1\n"
-        f"{_common_lines(options, options.data_dir)}",
+        f"{_common_lines(options)}",
         "utf-8",
     )
     return [f"Wrote {path}. Start the server with: twistd -n raftcore --config {shlex.quote(str(path))}"]
@@ -150,12 +156,17 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
         "tls_dir=tls",
         "",
     ]
-    is_shared = place and os.path.isabs(options.data_dir)
-    return "\n".join(lines) + _common_lines(options, f"{options.data_dir}-{port}" if is_shared else options.data_dir)
+    return "\n".join(lines) + _common_lines(options, place)
 
 
-def _common_lines(options: argparse.Namespace, data_dir: str) -> str:
+def _common_lines(options: argparse.Namespace, place: int = 0) -> str:
+    is_shared = place and options.data_dir.startswith(("/", "~", "$"))
+    data_dir = f"{options.data_dir}-{place + 1}" if is_shared else options.data_dir
+    metrics = (
+        options.metrics_port and f"\n# Where Prometheus connects.\nmetrics_port={int(options.metrics_port) + place}\n"
+    )
     return (
+        f"{metrics or ''}"
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"
         f"\n# What the cluster replicates: kv, the key-value store, or module:Class.\nstate_machine={options.machine}\n"
         f"\n# Give each of your clusters a name of its own.\ncluster_name={options.cluster_name}\n"
