@@ -108,8 +108,11 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.net.tcp",
         "txraft.net.tls",
         "txraft.typed.calls",
+        "txraft.typed.narrowing",
     ),
     "txraft.typed.port": (
+        "txraft.core.levels",
+        "txraft.interfaces",
         "txraft.typed.versions",
         "txraft.client.wire",
         "txraft.errors",

@@ -10,6 +10,7 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
 **Log entries** of the kind SESSION. Numbers are big-endian:
 
     "o"  opens a session: 4 bytes nonce, 4 max_sessions, 4 max_answers
+    "O"  the same, from release 0.3 on. This session notices two different commands with one sequence
     "c"  a command: 8 bytes index and 4 nonce of its session, 8 sequence, 8 lowest sequence whose answer is still
          wanted; then the command
     "u"  changes a user, see `txraft.users`
@@ -18,17 +19,20 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
 comparisons of replicas (`txraft.comparisons`), then the least recently used session:
 
     "o"  a session: 8 bytes index, 4 nonce, 8 lowest sequence, 4 max_answers
-    "a"  an answer: 8 bytes sequence, 4 length; then the answer, see `txraft.results`
+    "O"  the same, for a session that "O" has opened
+    "a"  an answer: 8 bytes sequence, 4 length; then the answer, see `txraft.results`. In a session of the kind "O", 4
+         bytes with the CRC-32 of the command follow
 """
 
 from __future__ import annotations
 
 import re
 import struct
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, repeat
+from zlib import crc32
 
 import attrs
 import msgspec
@@ -36,7 +40,7 @@ from twisted.python.failure import Failure
 
 from txraft.comparisons import LETTER as COMPARISONS
 from txraft.comparisons import ComparisonTable
-from txraft.errors import AnswerNotKept, Overloaded, SessionExpired
+from txraft.errors import AnswerNotKept, Overloaded, SessionExpired, SessionShared
 from txraft.results import (
     MAX_ANSWER_BYTES,
     NotKeepable,
@@ -69,7 +73,8 @@ _COMMAND_BYTES = _COMMAND.size
 _OF_SESSION = struct.calcsize(">cQI")  # So many bytes at the beginning are the same for all commands of a session.
 _SESSION = struct.Struct(">QIQI")
 _ANSWER = struct.Struct(">QI")
-_OPEN, _IN_SESSION, _ANSWERED = b"o", b"c", b"a"
+_CHECKSUM = struct.Struct(">I")
+_OPEN, _OPEN_CHECKED, _IN_SESSION, _ANSWERED = b"o", b"O", b"c", b"a"
 _ID = re.compile(r"([1-9]\d{0,18})-([0-9a-f]{8})", re.ASCII)
 _PENDING = b""
 CARRY_OUT = object()
@@ -99,14 +104,21 @@ def key_of(session_id: str) -> Key:
 
 @attrs.frozen
 class Opening:
-    """An entry that opens a session. If that makes more than `max_sessions`, the least recently used expire."""
+    """
+    An entry that opens a session. If that makes more than `max_sessions`, the least recently used expire.
+
+    :ivar is_checked: whether the session refuses another command with a sequence that it has an answer to.
+    """
 
     nonce: int
     max_sessions: int
     max_answers: int
+    is_checked: bool = False
 
     def encode(self) -> bytes:
-        return _OPEN + _OPENING.pack(self.nonce, self.max_sessions, self.max_answers)
+        return (_OPEN_CHECKED if self.is_checked else _OPEN) + _OPENING.pack(
+            self.nonce, self.max_sessions, self.max_answers
+        )
 
 
 class SessionCommand(msgspec.Struct, frozen=True, gc=False):
@@ -150,8 +162,9 @@ def decode_entry(data: bytes) -> Opening | SessionCommand | UserChange:
         kind, index, nonce, sequence, lowest = _COMMAND.unpack_from(data)
         if kind == _IN_SESSION:
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
-    if data[:1] == _OPEN and len(data) == 1 + _OPENING.size:
-        return Opening(*_OPENING.unpack_from(data, 1))
+    if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
+        nonce, max_sessions, max_answers = _OPENING.unpack_from(data, 1)
+        return Opening(nonce, max_sessions, max_answers, data[:1] == _OPEN_CHECKED)
     if data[:1] == LETTER:
         change, stop = UserChange.read(data)
         if stop == len(data):
@@ -173,17 +186,25 @@ class _Session:
     One session.
 
     :ivar answers: encoded answers by sequence, none below `lowest`. `_PENDING` while a command is being carried out.
+    :ivar checksums: those of the commands in `answers`; None if the session isn't checked.
     :ivar images: how many images of the table existed when this object was made. If there are more now, a newer image
         may share this object, and it must not change again.
     """
 
-    __slots__ = ("answers", "images", "lowest", "max_answers")
+    __slots__ = ("answers", "checksums", "images", "lowest", "max_answers")
 
-    def __init__(self, images: int, lowest: int, max_answers: int, answers: dict[int, bytes]) -> None:
+    def __init__(self, images: int, lowest: int, max_answers: int, is_checked: bool) -> None:
         self.images = images
         self.lowest = lowest
         self.max_answers = max_answers
-        self.answers = answers
+        self.answers: dict[int, bytes] = {}
+        self.checksums: dict[int, int] | None = {} if is_checked else None
+
+    def copy(self, images: int) -> _Session:
+        other = _Session(images, self.lowest, self.max_answers, False)
+        other.answers = self.answers.copy()
+        other.checksums = None if self.checksums is None else self.checksums.copy()
+        return other
 
     def raise_lowest(self, lowest: int) -> int:
         """Drop the answers below `lowest`. Return how many bytes they took."""
@@ -191,6 +212,8 @@ class _Session:
         is_near = lowest - self.lowest <= len(self.answers)
         dropped = range(self.lowest, lowest) if is_near else [each for each in self.answers if each < lowest]
         self.lowest = lowest
+        if self.checksums:
+            deque(map(self.checksums.pop, dropped, repeat(0)), 0)
         return sum([len(self.answers.pop(sequence, b"")) for sequence in dropped])
 
 
@@ -225,7 +248,7 @@ class SessionTable:
     def open(self, index: int, opening: Opening) -> str:
         """Open a session for the entry at `index`. Return its id."""
         key = (index, opening.nonce)
-        self._sessions[key] = _Session(self._images, 1, opening.max_answers, {})
+        self._sessions[key] = _Session(self._images, 1, opening.max_answers, opening.is_checked)
         while len(self._sessions) > max(1, opening.max_sessions):
             _, expired = self._sessions.popitem(last=False)
             self._answers_bytes -= sum(map(len, expired.answers.values()))
@@ -247,11 +270,15 @@ class SessionTable:
             return Failure(AnswerNotKept(f"the client has said that it doesn't need the answer to {entry.sequence}"))
         kept = session.answers.get(entry.sequence)
         if kept is not None:
+            if session.checksums is not None and session.checksums[entry.sequence] != crc32(entry.command):
+                return Failure(SessionShared(id_of(entry.session), entry.sequence))
             return _outcome(kept) if kept != _PENDING else PENDING
         # Limit the distance, not the number of answers. Else later commands could lock out the one at `lowest`.
         if entry.sequence >= session.lowest + session.max_answers:
             return Failure(Overloaded("max_session_answers", session.max_answers))
         session.answers[entry.sequence] = _PENDING
+        if session.checksums is not None:
+            session.checksums[entry.sequence] = crc32(entry.command)
         return CARRY_OUT
 
     def answer(self, entry: SessionCommand, result: object) -> object:
@@ -300,7 +327,10 @@ class SessionTable:
         if not are_in_window or len({*sequences}) < len(sequences) or not session.answers.keys().isdisjoint(sequences):
             return None
         self._answers_bytes -= session.raise_lowest(lowest)
-        return NewCommands(key, sequences, [entry[_COMMAND_BYTES:] for entry in entries])
+        commands = [entry[_COMMAND_BYTES:] for entry in entries]
+        if session.checksums is not None:
+            session.checksums.update(zip(sequences, map(crc32, commands), strict=True))
+        return NewCommands(key, sequences, commands)
 
     def answer_all(self, new: NewCommands, results: Sequence[object]) -> Sequence[object]:
         """Do the same as `answer` for all these commands."""
@@ -321,8 +351,7 @@ class SessionTable:
             return None
         if session.images != self._images:
             # An image shares it.
-            session = _Session(self._images, session.lowest, session.max_answers, session.answers.copy())
-            self._sessions[key] = session
+            session = self._sessions[key] = session.copy(self._images)
         self._sessions.move_to_end(key)
         return session
 
@@ -359,9 +388,9 @@ class SessionTable:
         at, session = 0, next(reversed(self._sessions.values()), None)
         while at < len(chunk):
             letter = chunk[at : at + 1]
-            if letter == _OPEN:
+            if letter in (_OPEN, _OPEN_CHECKED):
                 index, nonce, lowest, max_answers = _SESSION.unpack_from(chunk, at + 1)
-                session = self._sessions[index, nonce] = _Session(self._images, lowest, max_answers, {})
+                session = self._sessions[index, nonce] = _Session(self._images, lowest, max_answers, letter != _OPEN)
                 at += 1 + _SESSION.size
             elif letter == LETTER:
                 change, at = UserChange.read(chunk, at)
@@ -375,6 +404,9 @@ class SessionTable:
                 self._answers_bytes += length
                 if at > len(chunk):
                     raise ValueError(f"the session table is incomplete: an answer lacks {at - len(chunk)} bytes")
+                if session.checksums is not None:
+                    [session.checksums[sequence]] = _CHECKSUM.unpack_from(chunk, at)
+                    at += _CHECKSUM.size
             else:
                 raise ValueError(f"the session table has a record of an unknown type {letter!r}")
 
@@ -400,9 +432,11 @@ def _not_kept(why: NotKeepable) -> AnswerNotKept:
 
 def _items(sessions: Iterable[tuple[Key, _Session]]) -> Iterator[bytes]:
     for key, session in sessions:
-        yield _OPEN + _SESSION.pack(*key, session.lowest, session.max_answers)
+        checksums = session.checksums
+        yield (_OPEN if checksums is None else _OPEN_CHECKED) + _SESSION.pack(*key, session.lowest, session.max_answers)
         for sequence, answer in session.answers.items():
-            yield _ANSWERED + _ANSWER.pack(sequence, len(answer)) + answer
+            checksum = b"" if checksums is None else _CHECKSUM.pack(checksums[sequence])
+            yield _ANSWERED + _ANSWER.pack(sequence, len(answer)) + answer + checksum
 
 
 def _chunks(items: Iterable[bytes]) -> Iterator[bytes]:

@@ -59,6 +59,7 @@ class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
     def __init__(self) -> None:
+        self.meters = SimpleNamespace()
         self.settings = SimpleNamespace(
             max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"
         )

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import enum
 from typing import Any
 
 import client_bank
 import pytest
 from simulated_clients import Network
 
-from txraft import command
+from txraft import Machine, command, query
 from txraft.client.driver import result_of
 from txraft.core.candidate import Candidate
 from txraft.core.change import Change
@@ -137,3 +138,38 @@ def test_a_new_server_with_an_earlier_class_gets_no_vote(is_early: bool) -> None
     )
     assert leader.raft is not None
     assert leader.raft.membership.members == ("s1", "s2", "s3")
+
+
+def shop(version: int, **sizes: int) -> Any:
+    size = enum.Enum("Size", sizes)  # type: ignore[misc]
+
+    def order(self: Any, size: Any) -> int:
+        self.total += size.value
+        return self.total
+
+    def price(self: Any, size: Any) -> int:
+        return self.total * size.value
+
+    for method in (order, price):
+        method.__annotations__ = {"size": size, "return": int}
+    body = {"__annotations__": {"total": int}, "version": version, "order": command(order), "price": query(price)}
+    return type("Shop", (Machine,), body), size
+
+
+def test_a_newer_client_may_send_the_values_that_the_version_in_force_knows() -> None:
+    (old, _), (new, size) = shop(1, SMALL=1), shop(2, SMALL=1, LARGE=2)
+    cluster = Cluster(machine_of=lambda server_id: TypedStateMachine(old))
+    network = Network(cluster, 0)
+    cluster.start()
+    client = network.client(machine=new)
+
+    def call(method: Any, value: Any, seen: bytes | None = None) -> Any:
+        outcomes: list[bytes | Exception] = []
+        client.call(method, (value,), {}, outcomes.append, seen)
+        assert cluster.run_until(lambda: outcomes, 20)
+        return result_of(method, outcomes[0])
+
+    assert [call(new.order, size.SMALL), call(new.order, size.SMALL)] == [1, 2]
+    with pytest.raises(UpgradePending):
+        call(new.order, size.LARGE)
+    assert call(new.price, size.SMALL) == call(new.price, size.SMALL, seen=b"") == 2

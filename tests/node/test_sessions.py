@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from txraft import sessions
 from txraft.core.log import EntryKind, EntryRun
-from txraft.errors import AnswerNotKept, FatalError, Overloaded, SessionExpired
+from txraft.errors import AnswerNotKept, FatalError, Overloaded, SessionExpired, SessionShared
 from txraft.node.state import State
 from txraft.sessions import (
     CHUNK_BYTES,
@@ -386,3 +386,26 @@ def test_reading_the_chunks_of_a_table_copies_no_session():
     [*replica.table.chunks()]
     replica.propose(session, 3)
     assert [*replica.table._sessions.values()] == [copied]
+
+
+@pytest.mark.parametrize("count", [1, 9])
+def test_a_checked_session_refuses_another_command_with_the_same_sequence(count: int) -> None:
+    """Two processes share the session. The second would get the answer of the first, and its command would be lost."""
+    replica = Replica()
+    [session_id] = replica.apply(Opening(7, 10, 10, is_checked=True))
+    commands = [SessionCommand(key_of(session_id), sequence, 1, b"ours") for sequence in range(1, count + 1)]
+    answers = replica.apply(*commands)
+    restored = SessionTable()
+    for chunk in replica.table.image():
+        restored.add(chunk)
+    for each in (replica, Replica(table=restored)):
+        again, other = each.apply(commands[-1], SessionCommand(key_of(session_id), count, 1, b"theirs"))
+        assert (again, type(other)) == (answers[-1], SessionShared)
+        assert b"theirs" not in each.machine.commands
+
+
+def test_a_session_of_release_0_2_answers_as_that_release_does() -> None:
+    replica = Replica()
+    [session_id] = replica.apply(Opening(7, 10, 10))
+    one, other = replica.apply(*(SessionCommand(key_of(session_id), 1, 1, body) for body in (b"ours", b"theirs")))
+    assert one == other == (1, b"ours")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from txraft.client.protocol import ClientProtocol
 from txraft.client.wire import digest
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
+from txraft.typed.narrowing import narrow
 
 OnOutcome = Callable[[bytes | Exception], None]
 
@@ -82,6 +85,7 @@ class Driver:
         self.seconds = seconds
         self.link: Link | None = None
         self._machine = machine
+        self._pid = os.getpid()
         self._call_later = call_later
         self._call_soon = call_soon
         self._connect = connect
@@ -101,7 +105,13 @@ class Driver:
 
         :param seen: wait for another outcome than this one. See `begin`.
         :raises TypeError: the machine has no such command or query, or the arguments are wrong.
+        :raises RuntimeError: this process is a fork of the one that made the client.
         """
+        if self._pid != os.getpid():
+            # Both would use one event loop, one connection and one session.
+            raise RuntimeError(
+                "this client or server belongs to the process that this one was forked from; make a client here"
+            )
         if getattr(self._machine, getattr(method, "__name__", ""), None) is not method:
             raise TypeError(
                 f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
@@ -172,6 +182,8 @@ class Driver:
 
     def close(self, why: str = "the client was closed") -> None:
         """End the connection and all calls. Their outcome is an error that says `why`."""
+        if self._pid != os.getpid():
+            return
         self.protocol.close(self.seconds(), why)
         for timer in (self._timer, self._soon):
             if timer is not None:
@@ -198,12 +210,12 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     :param seen: None: an ordinary call. Else the call watches a query. See `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
-    is_command = signature_of(method).is_command
+    is_command, narrowing = signature_of(method).is_command, partial(narrow, method)
     if seen is None:
-        return protocol.command(request, now) if is_command else protocol.query(request, now)
+        return protocol.command(request, now, narrowing) if is_command else protocol.query(request, now, narrowing)
     if is_command:
         raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
-    return protocol.watch(request, seen, now)
+    return protocol.watch(request, seen, now, narrowing)
 
 
 def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from math import inf
 
@@ -100,6 +100,9 @@ _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
 )
 """Which replies a call may get, by its kind."""
 
+Narrow = Callable[[bytes, bytes], bytes]
+"""Gets a call and `Result.methods`. Returns the call as the version in force has it, or empty bytes."""
+
 
 @attrs.define(eq=False)
 class _Session:
@@ -148,6 +151,7 @@ class _Call(msgspec.Struct, eq=False):
     body: bytes
     deadline: float
     seen: bytes = b""
+    narrow: Narrow | None = None
     is_unchanged: bool = False
     session: _Session | None = None
     sequence: int = 0
@@ -271,15 +275,15 @@ class ClientProtocol:
 
     # -- what the driver reports
 
-    def command(self, command: bytes, now: float) -> int:
+    def command(self, command: bytes, now: float, narrow: Narrow | None = None) -> int:
         """Begin to carry out a command. Return the call's id."""
-        return self._begin(_COMMAND, command, now)
+        return self._begin(_COMMAND, command, now, narrow)
 
-    def query(self, request: bytes, now: float) -> int:
+    def query(self, request: bytes, now: float, narrow: Narrow | None = None) -> int:
         """Begin a linearizable read. Return the call's id."""
-        return self._begin(_QUERY, request, now)
+        return self._begin(_QUERY, request, now, narrow)
 
-    def watch(self, request: bytes, seen: bytes, now: float) -> int:
+    def watch(self, request: bytes, seen: bytes, now: float, narrow: Narrow | None = None) -> int:
         """
         Begin a linearizable read that ends when its outcome isn't the one that the caller has seen.
 
@@ -290,10 +294,10 @@ class ClientProtocol:
 
         :param seen: the `digest` of the outcome that the caller knows; empty if it knows none.
         """
-        return self._begin(_WATCH, request, now, seen)
+        return self._begin(_WATCH, request, now, narrow, seen)
 
-    def _begin(self, kind: int, body: bytes, now: float, seen: bytes = b"") -> int:
-        call = _Call(next(self._ids), kind, body, now + self._timeout_s, seen)
+    def _begin(self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"") -> int:
+        call = _Call(next(self._ids), kind, body, now + self._timeout_s, seen, narrow)
         self._calls[call.id] = call
         if self._why_closed:
             self._stop_waiting(call, self._why_closed)
@@ -442,7 +446,8 @@ class ClientProtocol:
         if isinstance(reply, Result):
             self._moves = 0
             connection.remove(call)
-            self._end(call, reply.outcome)
+            if not (reply.methods and self._send_narrowed(call, reply.methods, now)):
+                self._end(call, reply.outcome)
             return ""
         if isinstance(reply, Refused):
             connection.remove(call)
@@ -455,6 +460,20 @@ class ClientProtocol:
         connection.remove(call)
         self._session, self._is_opening = _Session(reply.session, reply.window), False
         return ""
+
+    def _send_narrowed(self, call: _Call, methods: bytes, now: float) -> bool:
+        """Send a call again that the version in force has refused. Return False if that version has no such call."""
+        narrow, call.narrow = call.narrow, None
+        body = narrow(call.body, methods) if narrow is not None and not call.is_over else b""
+        if not body:
+            return False
+        # This is another command, so it needs another sequence. The first one did nothing.
+        if call.session is not None:
+            call.session.unanswered.pop(call.sequence, None)
+        call.body, call.session, call.is_in_doubt = body, None, False
+        self._unconfirm(call, now)
+        self._send_again([call])
+        return True
 
     def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
         if welcome.version != VERSION:

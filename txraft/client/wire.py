@@ -138,11 +138,16 @@ class Opened(_Message, tag=1):
     window: int
 
 
-class Result(_Message, tag=2):
-    """What the state machine returned for a command or a query."""
+class Result(_Message, tag=2, omit_defaults=True):
+    """
+    What the state machine returned for a command or a query.
+
+    If the version in force doesn't have the call, `methods` describes those that it has. See `txraft.typed.narrowing`.
+    """
 
     id: int
     outcome: bytes
+    methods: bytes = b""
 
 
 class Reason(IntEnum):

@@ -86,7 +86,7 @@ class Codec:
     def _encode_long(self, value: object) -> bytes:
         return JSON + msgspec.json.encode(value)
 
-    def encode_exactly(self, value: object) -> bytes:
+    def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
         """Like `encode`, but in the format `LONG` if JSON would change the value."""
         if self._has_sets:
             value = _sort_sets(value)
@@ -94,6 +94,8 @@ class Codec:
             return _encode(value)
         except OverflowError:
             long = _pack_long(value)
+        if not may_be_json:
+            return long
         try:
             text = JSON + msgspec.json.encode(value)
             one, other = _sort_sets(self.decode(text)), _sort_sets(self.decode_exactly(long))

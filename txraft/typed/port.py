@@ -48,6 +48,7 @@ from txraft.client.wire import (
     encode,
     encode_all,
 )
+from txraft.core.levels import CURRENT
 from txraft.errors import (
     AnswerNotKept,
     NotLeader,
@@ -56,8 +57,10 @@ from txraft.errors import (
     ProtocolError,
     Refusal,
     SessionExpired,
+    SessionShared,
     Stopped,
 )
+from txraft.interfaces import IVersionedMachine
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.tcp import describe_address, tune, write_now
 from txraft.node import RaftNode, Session
@@ -375,7 +378,11 @@ class ClientConnection(Protocol):
             servers = self._node.upgrades.outdated()
             # The server doesn't know the version of the client's class.
             advice = f"upgrade {', '.join(servers)}" if servers else "repeat the call soon"
-            outcome += f". If your class has a later version, {advice}. Otherwise, use the servers' class".encode()
+            text = f". If your class has a later version, {advice}. Otherwise, use the servers' class"
+            machine: Any = IVersionedMachine(self._node.machine, None)
+            if not self._node.upgrades.all_know(CURRENT):
+                text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
+            return Result(request_id, outcome + text.encode(), getattr(machine, "methods_in_force", bytes)())
         if isinstance(outcome, Session):
             return Opened(request_id, outcome.id, self._node.settings.max_session_answers)
         if isinstance(outcome, Failure | Exception):
@@ -392,6 +399,8 @@ class ClientConnection(Protocol):
         reason = next((reason for kind, reason in _REASONS if isinstance(error, kind)), Reason.REFUSED)
         if isinstance(error, CancelledError):
             return Refused(request_id, reason, "the client has ended this watch")
+        if isinstance(error, SessionShared):
+            self._log.warn("refusing a command of {address}: {error}", address=self._address, error=str(error))
         if not isinstance(error, Refusal):
             self._log.failure("unexpected error for a request", failure)
             return Refused(request_id, reason, f"the state machine raised {type(error).__name__}")
@@ -496,6 +505,7 @@ class ClientPort(TCPServer):
         """
         super().startService()
         self._node.advertise(client_address=self._address)
+        self._node.meters.count_clients = lambda: len(self._factory.connections)
         self._logins.start()
 
     def stopService(self) -> Any:

@@ -38,6 +38,7 @@ from txraft.typed.calls import (
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
 from txraft.typed.machine import Machine, attributes_of
+from txraft.typed.narrowing import METHODS
 from txraft.typed.versions import (
     UPGRADE,
     InForce,
@@ -224,6 +225,11 @@ class TypedStateMachine:
     def version_in_force(self) -> int:
         """See `IVersionedMachine`."""
         return self._in_force.schema.version if self._in_force else 0
+
+    def methods_in_force(self) -> bytes:
+        """Return the methods of the version in force, for `txraft.typed.narrowing`."""
+        methods = self._in_force.schema.methods if self._in_force else {}
+        return METHODS.encode(methods)
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
         """See `ILeveledMachine`."""
