@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import html.parser
 import re
 from typing import Any
@@ -148,46 +146,31 @@ class Reader(html.parser.HTMLParser):
         return [found for name, found in self.elements if name == tag]
 
 
-@pytest.mark.parametrize("path", PATHS)
-def test_the_page_shows_status_members_and_log(path):
+def test_the_page_of_the_log_shows_the_verdict_and_the_status():
     cluster, admin = started()
-    follower = follower_of(cluster, admin)
-    leader_id, follower_id = (each.operations.node.settings.server_id for each in (admin, follower))
-    page = Reader(admin.ask("GET", path).text)
-    for word in ("leader", "term", "commit index", "uptime", "Members", "Log", "configuration"):
+    page = Reader(admin.ask("GET", "/stat").text)
+    for word in ("Healthy: all 3 voters are up.", "leader", "term", "commit index", "uptime", "Log", "configuration"):
         assert word in page.words
-    assert {form["action"] for form in page.all("form")} == set(ORIGINAL_CHANGES)
-    assert {form["method"] for form in page.all("form")} == {"post"}
-    assert f"//{follower_id}.example:29998/" in [link["href"] for link in page.all("a")]
-    other = Reader(follower.ask("GET", path).text)
-    assert other.all("form") == [], "only the leader can change the cluster"
-    assert leader_id in other.words
+    follower_id = follower_of(cluster, admin).operations.node.settings.server_id
+    cluster.crash(follower_id)
+    cluster.run(2)
+    page = Reader(admin.ask("GET", "/stat").text)
+    assert f"1 of 3 voters is down ({follower_id}, " in page.words and "Healthy" not in page.words
 
 
-def test_the_forms_of_the_page_work_from_a_browser():
-    _, admin = started(size=1, passive=1)
-    page = Reader(admin.ask("GET", "/").text)
-    fields = {form["action"]: name for form, name in zip(page.all("form"), page.all("input"), strict=True)}
+def test_the_form_of_the_page_works_from_a_browser():
+    _, admin = started(size=1)
+    page = Reader(admin.ask("GET", "/stat").text)
+    [form], [field] = page.all("form"), page.all("input")
     from_browser = {"origin": "http://127.0.0.1:29998", "sec_fetch_site": "same-origin", "content_type": FORM}
-    for action, value in (("/append_log_entry", "x"), ("/add_server", "s2"), ("/remove_server", "s2")):
-        body = urlencode({fields[action]["name"]: value}).encode()
-        assert admin.ask("POST", action, body, **from_browser).text == "OK s1.example:29998\n"
+    body = urlencode({field["name"]: "x"}).encode()
+    assert admin.ask(form["method"].upper(), form["action"], body, **from_browser).text == "OK s1.example:29998\n"
 
 
 def test_the_page_says_what_the_server_is_waiting_for():
     cluster, _ = started(size=1, passive=1)
     passive = Admin(cluster, cluster.node("s2"))
-    assert "belongs to no cluster" in Reader(passive.ask("GET", "/").text).words
-
-
-def test_the_page_names_members_that_do_not_answer():
-    cluster, admin = started()
-    assert "Healthy: nothing is pending." in Reader(admin.ask("GET", "/").text).words
-    follower_id = follower_of(cluster, admin).operations.node.settings.server_id
-    cluster.crash(follower_id)
-    cluster.run(2)
-    page = Reader(admin.ask("GET", "/").text)
-    assert f"1 of 3 voters is down: {follower_id}." in page.words and "Healthy" not in page.words
+    assert "belongs to no cluster" in Reader(passive.ask("GET", "/stat").text).words
 
 
 def test_the_log_has_pages():
@@ -247,7 +230,7 @@ def test_values_on_the_page_are_escaped(text):
     count = {tag: len(page.all(tag)) for tag in ("script", "img", "svg", "form", "style", "title", "b", "iframe")}
     assert count == {tag: len(before.all(tag)) for tag in count}
     assert not [name for _, found in page.elements for name in found if name.startswith("on")]
-    assert all(link["href"].startswith(("/stat?", "//s")) for link in page.all("a"))
+    assert all(link["href"].startswith(("/stat", "/metrics")) or link["href"] == "/" for link in page.all("a"))
     assert text.replace("\r\n", "\n") in page.words.replace("\r\n", "\n")
     assert "Set-Cookie" not in answer.headers
 
@@ -262,9 +245,12 @@ def test_errors_are_never_html(text):
     assert post(admin, "/add_server", server=text).startswith("INVALID_SERVER")
 
 
-def test_the_security_policy_allows_the_style_of_the_page():
+@pytest.mark.parametrize("path", PATHS)
+def test_a_page_needs_only_files_of_its_own_server_and_has_no_inline_code(path):
     _, admin = started(size=1)
-    answer = admin.ask("GET", "/")
-    style = answer.text.split("<style>")[1].split("</style>")[0]
-    digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
-    assert f"'sha256-{digest}'" in answer.headers["Content-Security-Policy"]
+    answer = admin.ask("GET", path)
+    page = Reader(answer.text)
+    needed = [found.get("src") or found["href"] for tag in ("script", "link", "img") for found in page.all(tag)]
+    assert "/static/style.css" in needed and not page.all("style")
+    assert {admin.ask("GET", each).code for each in needed} == {200}
+    assert "script-src 'self';" in answer.headers["Content-Security-Policy"]

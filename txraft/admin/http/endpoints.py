@@ -7,8 +7,6 @@ An endpoint reads query parameters, a JSON body or a form with `read_query`, `re
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -31,32 +29,10 @@ MAX_DISCARDED_BYTES = 1024 * 1024
 
 FILE_TYPE = "application/octet-stream"
 
-STYLE = """
-body { color: #222; font: 15px/1.5 system-ui, sans-serif; margin: 2em auto; max-width: 70em; padding: 0 1em }
-h1 { font-size: 1.6em; margin-bottom: 0 }
-h2 { font-size: 1.2em; margin-top: 2em }
-a { color: #05c }
-table { border-collapse: collapse; margin: 1em 0 }
-th, td { border-bottom: 1px solid #ddd; padding: .3em 2em .3em 0; text-align: left; vertical-align: top }
-th { color: #666; font-weight: normal }
-.number { text-align: right }
-.number, .time { white-space: nowrap }
-.healthy { color: #073 }
-.pending { color: #a30 }
-form { display: flex; gap: .5em; margin: .5em 0 }
-label { width: 13em }
-input { width: 20em }
-nav a { margin-right: 1em }
-pre { margin: 0; white-space: pre-wrap; word-break: break-all }
-"""
-"""The style of the web page. The security headers below allow this style only, and no script."""
-
-_STYLE_HASH = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
-
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
-        f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; form-action 'self'; base-uri 'none'; "
-        "frame-ancestors 'none'"
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
     ),
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",

@@ -1,91 +1,87 @@
 """
-The web page for operators, at `/` and `/stat`.
+The web pages for operators: the dashboard at `/`, and the log at `/stat`. Their files are in `static/`.
 
-It shows what this server does, the members and the log. On the leader, it also has forms that change the cluster. They
-post to raftcore's paths, see `txraft.admin.http.original`. `twisted.web.template` escapes every value.
+The dashboard's scripts use the API under `/v1`. The log's page is made here, and works without scripts.
+`twisted.web.template` escapes every value.
 """
 
 from __future__ import annotations
 
 import datetime
+import functools
+import importlib.resources
 from typing import Any
 from urllib.parse import urlencode
 
 from twisted.internet.defer import Deferred
 from twisted.web.http import Request
-from twisted.web.template import Tag, flattenString, tags
+from twisted.web.template import Element, Tag, XMLString, flattenString, renderer, tags
 
 from txraft.admin.cli.tables import duration
 from txraft.admin.http.api import LOG_PAGE
-from txraft.admin.http.endpoints import STYLE, Endpoint, Response, read_query, text_problem
+from txraft.admin.http.endpoints import Endpoint, Response, read_query, text_problem
 from txraft.admin.operations import Answer, Operations
-from txraft.net.addresses import parse_address
 
 PATHS = ("/", "/stat")
 
-_FORMS = (
-    ("/append_log_entry", "content", "Append an entry", "command", "Append"),
-    ("/add_server", "server", "Add a server", "host:port", "Add"),
-    ("/remove_server", "server", "Remove a server", "host:port", "Remove"),
-    ("/leader_transfer", "server", "Hand over the leadership", "host:port", "Hand over"),
-)
-"""Path, name of the field, label, placeholder and button of each form."""
+_HTML = "text/html; charset=utf-8"
+_TYPES = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
+
+
+@functools.cache
+def _files() -> dict[str, bytes]:
+    """Return the files in `static/` by name. They are read once, because an upgrade may replace them later."""
+    directory = importlib.resources.files("txraft.admin.http") / "static"
+    return {file.name: file.read_bytes() for file in directory.iterdir() if file.is_file()}
 
 
 def page_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return the endpoints of the page."""
+    """Return the endpoints of the pages and their files."""
+    files = _files()
 
-    def handle(request: Request) -> Deferred[Response]:
+    def log(request: Request) -> Deferred[Response]:
         query = read_query(request, LOG_PAGE)
-        page = _page(operations.status(), operations.members(), operations.log(**query), query)
-        flat: Deferred[bytes] = flattenString(None, page)
-        return flat.addCallback(
-            lambda body: Response(200, "text/html; charset=utf-8", b"<!DOCTYPE html>\n" + body + b"\n")
+        flat: Deferred[bytes] = flattenString(None, _LogPage(operations.status(), operations.log(**query), query))
+        return flat.addCallback(lambda body: Response(200, _HTML, b"<!DOCTYPE html>\n" + body + b"\n"))
+
+    def dashboard(request: Request) -> Response | Deferred[Response]:
+        # Earlier releases had the log here, with the same parameters.
+        return log(request) if request.args else Response(200, _HTML, files["dashboard.html"])
+
+    def static(name: str) -> Endpoint:
+        response = Response(200, _TYPES[name.rpartition(".")[2]], files[name])
+        return Endpoint("GET", f"/static/{name}", lambda request: response, text_problem)
+
+    return [
+        Endpoint("GET", "/", dashboard, text_problem),
+        Endpoint("GET", "/stat", log, text_problem),
+        *(static(name) for name in files if name.rpartition(".")[2] in _TYPES),
+    ]
+
+
+class _LogPage(Element):
+    """The verdict, the facts of this server, and a page of its log."""
+
+    def __init__(self, status: Answer, log: Answer, query: dict[str, Any]) -> None:
+        super().__init__(XMLString(_files()["log.html"]))
+        self._status, self._log, self._query = status, log, query
+
+    @renderer
+    def page(self, request: object, tag: Tag) -> Tag:
+        """Fill the slots of `log.html`."""
+        status, entries = self._status, self._log["entries"]
+        titles = ("index", "term", "kind", "time (UTC)", "bytes", *(["content"] if self._query["payloads"] else []))
+        return tag.fillSlots(
+            server=status["server_id"],
+            state=status["verdict"]["state"],
+            summary=status["verdict"]["summary"],
+            facts=_facts(status),
+            links=_links(self._log, self._query),
+            rows=[_header(titles), *map(_entry, reversed(entries))],
         )
 
-    return [Endpoint("GET", path, handle, text_problem) for path in PATHS]
 
-
-def _page(status: Answer, members: list[Answer], log: Answer, query: dict[str, Any]) -> Tag:
-    name = status["server_id"]
-    return tags.html(
-        tags.head(
-            tags.meta(charset="utf-8"),
-            tags.meta(name="viewport", content="width=device-width"),
-            tags.title(f"{name} - txraft"),
-            tags.style(STYLE),
-        ),
-        tags.body(
-            tags.h1(f"Server {name}"),
-            _health(status["waiting_for"], members),
-            _facts(status),
-            tags.h2("Members"),
-            _members(members),
-            [tags.h2("Change the cluster"), *map(_form, _FORMS)] if status["role"] == "leader" else "",
-            tags.h2("Log"),
-            _log(log, query),
-        ),
-        lang="en",
-    )
-
-
-def _health(waiting_for: list[str], members: list[Answer]) -> list[Tag]:
-    """Return a sentence for everything that blocks this server, and one for members that don't answer it."""
-    problems = list(waiting_for)
-    absent = [
-        member["server_id"]
-        for member in members
-        if (member["is_silent"] or member["link"] not in ("connected", "this server"))
-        and not any(member["server_id"] in problem for problem in problems)
-    ]
-    if absent:
-        problems.append(f"No contact with {', '.join(absent)}.")
-    if not problems:
-        return [tags.p("Healthy: nothing is pending.", class_="healthy")]
-    return [tags.p(problem, class_="pending") for problem in problems]
-
-
-def _facts(status: Answer) -> Tag:
+def _facts(status: Answer) -> list[Tag]:
     facts = {
         "role": status["role"],
         "term": status["term"],
@@ -93,64 +89,14 @@ def _facts(status: Answer) -> Tag:
         "last index": status["last_index"],
         "commit index": status["commit_index"],
         "applied index": status["applied_index"],
-        "cluster id": status["cluster_id"] or "none yet",
         "uptime": duration(status["uptime_s"]),
+        "cluster id": status["cluster_id"] or "none yet",
     }
-    if status["failure"]:
-        facts["failure"] = status["failure"]
-    return tags.table([tags.tr(tags.th(name), tags.td(str(value))) for name, value in facts.items()])
+    return [tags.div(tags.dt(name), tags.dd(str(value))) for name, value in facts.items()]
 
 
-def _members(members: list[Answer]) -> Tag | str:
-    if not members:
-        return tags.p("none")
-    titles = ("server", "role", "link", "clients connect to", "match index", "lag", "last contact")
-    return tags.table(_header(titles), [_member(member) for member in members])
-
-
-def _member(member: Answer) -> Tag:
-    server_id, address = member["server_id"], member["address"]
-    moved = f" at {address}" if address != server_id else ""
-    silent_s = member["silent_s"] if member["link"] != "this server" else None
-    return tags.tr(
-        tags.td(_link(member["admin_address"], server_id), moved),
-        tags.td("leader" if member["is_leader"] else member["role"]),
-        tags.td(member["link"]),
-        tags.td(member["client_address"]),
-        # Only the leader knows these three.
-        tags.td(_text(member["match_index"]), class_="number"),
-        tags.td(_text(member["lag"]), class_="number"),
-        tags.td("" if silent_s is None else f"{silent_s:.1f} s ago", class_="number"),
-    )
-
-
-def _text(value: object) -> str:
-    return "" if value is None else str(value)
-
-
-def _link(admin_address: str, text: str) -> Tag | str:
-    """Return a link to another server's page, or only `text` if the server advertises no valid address."""
-    try:
-        parse_address(admin_address, None)
-    except ValueError:
-        return text
-    return tags.a(text, href=f"//{admin_address}/", rel="noreferrer")
-
-
-def _form(form: tuple[str, str, str, str, str]) -> Tag:
-    path, name, label, placeholder, button = form
-    return tags.form(
-        tags.label(label, for_=path),
-        tags.input(type="text", id=path, name=name, placeholder=placeholder, required="required"),
-        tags.button(button, type="submit"),
-        method="post",
-        action=path,
-    )
-
-
-def _log(log: Answer, query: dict[str, Any]) -> list[Tag]:
-    """Return the table of entries, newest first, with links to other pages of the log."""
-    titles = ("index", "term", "kind", "time (UTC)", "bytes", *(["content"] if query["payloads"] else []))
+def _links(log: Answer, query: dict[str, Any]) -> list[Tag]:
+    """Return the links to other pages of the log."""
     stop = log["last_index"] + 1
     first = log["entries"][0]["index"] if log["entries"] else stop
     older = max(first - query["count"], log["first_index"])
@@ -160,10 +106,7 @@ def _log(log: Answer, query: dict[str, Any]) -> list[Tag]:
         ("newer", {**query, "first": min(first + query["count"], stop)}),
         ("hide content" if query["payloads"] else "show content", {**query, "payloads": not query["payloads"]}),
     ]
-    return [
-        tags.nav([tags.a(text, href="/stat?" + _encode(values)) for text, values in links]),
-        tags.table(_header(titles), [_entry(entry) for entry in reversed(log["entries"])]),
-    ]
+    return [tags.a(text, href="/stat?" + _encode(values)) for text, values in links]
 
 
 def _entry(entry: Answer) -> Tag:
@@ -171,7 +114,7 @@ def _entry(entry: Answer) -> Tag:
         tags.td(str(entry["index"]), class_="number"),
         tags.td(str(entry["term"]), class_="number"),
         tags.td(entry["kind"]),
-        tags.td(_time(entry["time_ms"]), class_="time"),
+        tags.td(_time(entry["time_ms"])),
         tags.td(str(entry["bytes"]), class_="number"),
         tags.td(tags.pre(entry["payload"])) if "payload" in entry else "",
     )
@@ -188,7 +131,7 @@ def _time(time_ms: int) -> str:
 
 
 def _header(titles: tuple[str, ...]) -> Tag:
-    numbers = ("index", "term", "bytes", "match index", "lag", "last contact")
+    numbers = ("index", "term", "bytes")
     return tags.tr([tags.th(title, class_="number") if title in numbers else tags.th(title) for title in titles])
 
 

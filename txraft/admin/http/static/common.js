@@ -1,0 +1,75 @@
+// What all parts of the dashboard use: requests, formats, and small changes of the page.
+// Text from a server reaches the page only through textContent, so it never becomes HTML.
+
+export const byId = (id) => document.getElementById(id);
+
+/** Return the JSON answer. Throw an Error with a sentence; its `problem` is the server's error, if there is one. */
+export async function ask(path, body) {
+  const options = body
+    ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) }
+    : { signal: AbortSignal.timeout(2000) };
+  // The origin has no user name and password. fetch refuses an address with them.
+  const response = await fetch(location.origin + path, options);
+  const answer = await response.json();
+  if (!response.ok) {
+    const { message, advice } = answer.error;
+    throw Object.assign(new Error(`${sentence(message)} ${advice}`.trim()), { problem: answer.error });
+  }
+  return answer;
+}
+
+/** Return the address of another server's dashboard, or null if `address` isn't host:port. */
+export function pageOf(address) {
+  return /^([\w.-]+|\[[\da-f:.]+\]):\d+$/i.test(address ?? "") ? `${location.protocol}//${address}/` : null;
+}
+
+export function element(tag, text = "", properties = {}) {
+  const made = Object.assign(document.createElement(tag), properties);
+  write(made, text);
+  return made;
+}
+
+export const fromTemplate = (id) => byId(id).content.firstElementChild.cloneNode(true);
+
+const written = new WeakMap();
+
+/** Set an element's text; `backticks` mark code. Unchanged text stays as it is, so that a user can select it. */
+export function write(target, text) {
+  if (written.get(target) === text) return;
+  written.set(target, text);
+  const parts = text.split(/`([^`]+)`/);
+  const nodes = parts.map((part, at) =>
+    at % 2 ? Object.assign(document.createElement("code"), { textContent: part }) : part,
+  );
+  target.replaceChildren(...nodes);
+}
+
+/** Give `list` one child for each item. A child stays as long as its key does, and so keeps the keyboard's focus. */
+export function showList(list, items, template, keyOf, fill) {
+  const keys = items.map(keyOf);
+  for (const child of [...list.children]) if (!keys.includes(child.dataset.key)) child.remove();
+  items.forEach((item, at) => {
+    if (list.children[at]?.dataset.key !== keys[at]) {
+      const known = [...list.children].slice(at).find((child) => child.dataset.key === keys[at]);
+      list.insertBefore(known ?? fromTemplate(template), list.children[at] ?? null).dataset.key = keys[at];
+    }
+    fill(list.children[at], item);
+  });
+}
+
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const sentence = (text) => capital(text).replace(/\.?$/, ".");
+export const number = (value) => (value === null ? "–" : Math.round(value).toLocaleString("en"));
+export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
+
+export function duration(seconds) {
+  if (seconds === null) return "–";
+  const [unit, length] = [["d", 86400], ["h", 3600], ["min", 60]].find(([, each]) => seconds >= 2 * each) ?? ["s", 1];
+  return `${Math.floor(seconds / length)} ${unit}`;
+}
+
+export function clock(seconds) {
+  const date = new Date(seconds * 1000);
+  if (date.toDateString() === new Date().toDateString()) return date.toLocaleTimeString("en-GB");
+  return date.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+}

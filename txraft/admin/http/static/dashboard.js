@@ -1,0 +1,156 @@
+// The dashboard: it asks its server regularly, and shows the verdict, the servers, the load and the events.
+
+import { openChange } from "./change.js";
+import { showCharts } from "./charts.js";
+import { ask, byId, capital, clock, duration, element, number, pageOf, showList, write } from "./common.js";
+
+const HEALTH_MS = 400;
+const HISTORY_MS = 1000;
+const FEW_EVENTS = 5;
+const STATES = { up: "Up", warning: "Has a problem", out: "Can't serve", down: "Down" };
+
+let health = null;
+let answeredAt = Date.now();
+let events = [];
+
+function showHealth() {
+  const { verdict, servers, server_id } = health;
+  showState(verdict.state, capital(verdict.state), verdict.outlook || noOutlook(verdict));
+  write(byId("seen-from"), `seen from ${server_id}`);
+  write(byId("term"), servers.length ? `term ${number(health.term)}` : "none yet");
+  showList(byId("problems"), verdict.problems, "problem", (_, at) => `${at}`, (item, problem) => {
+    write(item.querySelector(".sentence"), problem.sentence);
+    write(item.querySelector(".advice"), problem.advice);
+  });
+  showQuorum(verdict.failures_survived === null ? [] : servers.filter(isVoter));
+  showList(byId("servers"), servers, "server", (server) => server.server_id, showServer);
+  byId("add").hidden = verdict.failures_survived === null;
+}
+
+const noOutlook = (verdict) =>
+  verdict.failures_survived === null ? "This server serves no clients." : "The cluster takes no writes.";
+const isVoter = (server) => server.role === "leader" || server.role.startsWith("voter");
+const hasFailed = (server) => server.state === "down" || server.state === "out";
+
+function showState(state, word, outlook) {
+  const isLost = state === "lost";
+  byId("verdict").dataset.state = state;
+  write(byId("state"), word);
+  write(byId("outlook"), outlook);
+  document.title = `${word} · ${health?.server_id ?? location.host} · txraft`;
+  byId("details").classList.toggle("stale", isLost);
+  byId("others").hidden = !isLost || !byId("others").childElementCount;
+  byId("problems").hidden = isLost;
+}
+
+function showQuorum(voters) {
+  const working = voters.filter((server) => !hasFailed(server)).length;
+  const needed = Math.floor(voters.length / 2) + 1;
+  byId("quorum").hidden = !voters.length;
+  byId("pips").replaceChildren(...voters.map((_, at) => element("span", "", { className: at < working ? "" : "failed" })));
+  write(byId("quorum-text"), `${working} of ${voters.length} voters working, ${needed} needed`);
+}
+
+function showServer(card, server) {
+  const part = (name) => card.querySelector(`.${name}`);
+  const isLeader = server.role === "leader";
+  card.dataset.state = server.state;
+  part("role").classList.toggle("leader", isLeader);
+  write(part("role"), server.role === "voter" && !hasFailed(server) && health.leader_id ? "Follower" : capital(server.role));
+  write(part("state"), STATES[server.state] + (server.down_s === null ? "" : ` for ${duration(server.down_s)}`));
+  const link = card.querySelector("h3 a");
+  const page = server.server_id !== health.server_id && pageOf(server.admin_address);
+  write(link, server.server_id);
+  page ? link.setAttribute("href", page) : link.removeAttribute("href");
+  write(part("note"), noteOf(server));
+  write(part("applied"), number(server.applied_index));
+  write(part("lag"), number(isLeader ? null : server.lag));
+  write(part("clients"), number(server.clients));
+  write(part("uptime"), duration(server.uptime_s));
+  write(part("version"), server.version && `txraft ${server.version}`);
+  const offered = {
+    transfer: server.role === "voter" && !hasFailed(server),
+    replace: hasFailed(server),
+    remove: health.servers.length > 1,
+  };
+  for (const button of card.querySelectorAll("button")) {
+    button.hidden = !offered[button.dataset.change] || !health.leader_id;
+    button.setAttribute("aria-label", `${button.textContent}: ${server.server_id}`);
+  }
+}
+
+function noteOf(server) {
+  if (server.state === "down") return capital(server.why_down);
+  if (server.state !== "up") {
+    const about = health.verdict.problems.filter((problem) => problem.server_ids.includes(server.server_id));
+    return capital([...new Set(about.map((problem) => problem.code.replaceAll("_", " ")))].join(", "));
+  }
+  if (server.address !== server.server_id) return `Moved to ${server.address}`;
+  return server.client_address && `Clients connect to ${server.client_address}`;
+}
+
+// An old "Healthy" must not stay on the screen.
+function showLost(error) {
+  const name = health?.server_id ?? "The server";
+  const silence = `${name} hasn't answered this page for ${duration((Date.now() - answeredAt) / 1000)}.`;
+  showState("lost", "No connection", `${error.problem ? error.message : silence} What you see below is out of date.`);
+  byId("quorum").hidden = true;
+}
+
+function showOthers() {
+  const others = health.servers.filter((server) => server.server_id !== health.server_id && pageOf(server.admin_address));
+  const links = others.map((server) => element("a", server.server_id, { href: pageOf(server.admin_address), rel: "noreferrer" }));
+  byId("others").replaceChildren("The cluster may still work. Ask another server:", ...links);
+}
+
+function showEvents() {
+  const showsAll = byId("more").getAttribute("aria-expanded") === "true";
+  const shown = events.toReversed().slice(0, showsAll ? undefined : FEW_EVENTS);
+  showList(byId("events"), shown, "event", (event) => `${event.time_s} ${event.sentence}`, (item, event) => {
+    item.dataset.state = event.kind;
+    write(item.querySelector("time"), clock(event.time_s));
+    write(item.querySelector(".kind"), capital(event.kind));
+    write(item.querySelector(".sentence"), event.sentence.replace(/^\w+: (.)/, (_, first) => first.toUpperCase()));
+  });
+  byId("more").hidden = events.length <= FEW_EVENTS;
+  write(byId("more"), showsAll ? "Show fewer" : `Show all ${events.length}`);
+}
+
+// A follower's dashboard sends the user to the leader's, with the change in the address.
+function continueChange() {
+  const wanted = new URLSearchParams(location.hash.slice(1));
+  if (!wanted.has("change")) return;
+  history.replaceState(null, "", "/");
+  const isMember = health.servers.some((server) => server.server_id === wanted.get("server"));
+  if (isMember || wanted.get("change") === "add") openChange(wanted.get("change"), wanted.get("server"), health);
+}
+
+async function repeat(path, pauseMs, show, failed) {
+  for (;;) {
+    await ask(path).then(show, failed).catch(reportError);
+    // A hidden tab still has the verdict in its title.
+    await new Promise((resume) => setTimeout(resume, document.hidden ? 5 * pauseMs : pauseMs));
+  }
+}
+
+byId("add").addEventListener("click", () => openChange("add", "", health));
+byId("servers").addEventListener("click", ({ target }) => {
+  if (target.dataset.change) openChange(target.dataset.change, target.closest("li").dataset.key, health);
+});
+byId("more").addEventListener("click", ({ target }) => {
+  target.setAttribute("aria-expanded", target.getAttribute("aria-expanded") !== "true");
+  showEvents();
+});
+
+repeat("/v1/health", HEALTH_MS, (answer) => {
+  [health, answeredAt] = [answer, Date.now()];
+  showHealth();
+  showOthers();
+  continueChange();
+}, showLost);
+
+repeat("/v1/history", HISTORY_MS, (answer) => {
+  events = answer.events;
+  showCharts(answer);
+  showEvents();
+}, () => {}); // The request for the health reports a lost server.
