@@ -76,7 +76,9 @@ def make_servers(
     """Return the servers of a new cluster, and then the passive ones. They don't run yet."""
     ports = free_ports(4 * (count + passive))
     groups = sorted(zip(*[iter(ports)] * 4, strict=True))
-    servers = [Observed(parent / str(rpc), client, rpc, None, (), http, metrics) for rpc, client, http, metrics in groups]
+    servers = [
+        Observed(parent / str(rpc), client, rpc, None, (), http, metrics) for rpc, client, http, metrics in groups
+    ]
     for server in servers:
         server.directory.mkdir()
         (server.directory / "raft.conf").touch()
@@ -115,7 +117,9 @@ class Browser(webdriver.Chrome):
 
     def text(self, selector: str) -> str:
         """Return the visible text of all matching elements."""
-        script = "return [...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility()).map(e => e.innerText)"
+        script = (
+            "return [...document.querySelectorAll(arguments[0])].filter(e => e.checkVisibility()).map(e => e.innerText)"
+        )
         return "\n".join(self.execute_script(script, selector))
 
     def shows(self, selector: str, text: str) -> None:
@@ -133,7 +137,9 @@ class Browser(webdriver.Chrome):
     def emulate(self, width: int, scheme: str = "light", height: int = 800, scale: int = 1) -> None:
         metrics = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": width < 500}
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
-        self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
+        self.execute_cdp_cmd(
+            "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
+        )
 
 
 def card(server: Observed) -> str:
@@ -151,7 +157,13 @@ def chromium(profile: pathlib.Path) -> Iterator[Browser]:
     options.binary_location = program
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     flags = "headless disable-gpu disable-quic no-first-run disable-background-networking disable-component-update"
-    for flag in [*flags.split(), "disable-sync", "no-proxy-server", "disable-dev-shm-usage", f"user-data-dir={profile}"]:
+    for flag in [
+        *flags.split(),
+        "disable-sync",
+        "no-proxy-server",
+        "disable-dev-shm-usage",
+        f"user-data-dir={profile}",
+    ]:
         options.add_argument(f"--{flag}")
     if os.geteuid() == 0:
         # Chromium refuses to start its sandbox as root.

@@ -96,8 +96,9 @@ def test_a_cluster_of_three_is_managed_by_http(tmp_path, stack):
     assert b.ask("GET", "/list_server").text.splitlines()[1:] == sorted([a.id, b.id])
     wait_until(lambda: c.status()["role"] == "removed", "the removed server knows that it was removed")
     assert "has removed this server" in c.ask("GET", "/v1/why").json["waiting_for"][0]
+    wait_until(lambda: b.status()["verdict"]["state"] == "healthy", "the change has settled")
     page = b.ask("GET", "/stat")
-    assert (page.code, f"//127.0.0.1:{a.http_port}/" in page.text) == (200, True)
+    assert (page.code, "Healthy: both voters are up." in page.text) == (200, True)
     assert b.ask("GET", f"/remove_server?server={a.id}").code == 405
     assert b.ask("POST", f"/remove_server?server={a.id}", origin="http://evil.example").code == 403
     assert b.ask("GET", "/v1/status", host="evil.example").code == 403

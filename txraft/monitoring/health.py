@@ -53,12 +53,17 @@ class ServerHealth:
 
 @attrs.frozen
 class ClusterHealth:
-    """The verdict and the members, as the server `server_id` sees them."""
+    """
+    The verdict and the members, as the server `server_id` sees them.
+
+    :ivar replicas: the result of their last comparison, as in `ComparisonStatus`.
+    """
 
     server_id: str
     cluster_id: str
     term: int
     leader_id: str | None
+    replicas: str
     verdict: Verdict
     servers: tuple[ServerHealth, ...]
 
@@ -115,7 +120,8 @@ class Health:
         leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
         self.leaders = known.get(leader_id or "")
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
-        return ClusterHealth(own_id, status.cluster_id, status.term, leader_id, verdict, servers)
+        replicas = status.comparison.result
+        return ClusterHealth(own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers)
 
     def ready(self) -> str:
         """Return why this server can't serve clients; empty if it can."""
@@ -160,7 +166,8 @@ class Health:
             clients=count_clients() if count_clients else None,
             findings=self._grace.lasting(reasons, now - self._looked),
             down=down,
-            lags={member.server_id: member.lag for member in status.members if member.lag is not None},
+            # A new leader doesn't know what a silent member has.
+            lags={each.server_id: each.lag for each in status.members if each.lag is not None and each.match_index},
             writes_per_s=self.load[0],
             latency_s=self.load[1],
         )
@@ -274,6 +281,8 @@ def _why_down(link: str) -> str:
     """Return the state of a link in few words: "cannot connect: Connection refused" becomes "connection refused"."""
     if link in _LINKED:
         return "no answer to the leader"
+    if link.startswith(("Connection was closed", "Connection to the other side was lost")):
+        return "connection closed"
     why = link.removeprefix("cannot connect: ").rstrip(".")
     return why[0].lower() + why[1:] if why[1:2].islower() else why
 

@@ -35,7 +35,7 @@ class Sample:
 
     :ivar time_s: seconds since 1970.
     :ivar latency_s: the mean time of the writes; None if there were none.
-    :ivar lag: how many entries the slowest member lacked.
+    :ivar lag: how many entries the slowest member lacked, apart from voters that are down.
     """
 
     time_s: float
@@ -147,7 +147,7 @@ class Monitor(Service):
         if report is None:
             self._history.samples.append(Sample(now, None, None, None))
         else:
-            lag = max(report.lags.values(), default=0)
+            lag = max((lag for server_id, lag in report.lags.items() if server_id not in report.down), default=0)
             self._history.samples.append(Sample(now, report.writes_per_s, report.latency_s, lag))
 
     def _note(self, kind: str, sentence: str) -> None:

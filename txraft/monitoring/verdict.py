@@ -23,6 +23,9 @@ _ONLY_OWN = {"no_leader", "not_a_member"}
 _FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down"}
 """These findings about a server are left out while the server is down."""
 
+_STILL_VOTES = {"no_leader", "diverged", "restoring"}
+"""A server with these findings serves no clients, but it counts towards a majority."""
+
 _ADVICE = {
     "disk_full": "Free some space on that disk, or enlarge it. The server then goes on by itself.",
     "slow_disk": "Look for what else uses that disk, and for its errors in the system's log.",
@@ -103,11 +106,9 @@ def judge(own_id: str, membership: Membership, reports: Mapping[str, ServerRepor
         return _verdict(UNAVAILABLE, alone, "", None)
     leader_id, down = leader_in(own_id, reports), voters_down(own_id, reports)
     problems = list(_problems(own_id, reports, down))
-    out = {server_id for problem in problems if problem.is_out for server_id in problem.server_ids}
+    failing = [problem for problem in problems if problem.is_out and problem.code not in _STILL_VOTES]
+    out = {server_id for problem in failing for server_id in problem.server_ids}
     has_majority = spare_voters(membership, down) >= 0
-    if leader_id is None:
-        # This server isn't to blame for that.
-        out = {each for problem in problems if problem.code != "no_leader" for each in problem.server_ids} & out
     if not has_majority:
         problems = [problem for problem in problems if problem.code != "no_leader"]
     if down:
@@ -137,7 +138,10 @@ def _verdict(state: str, problems: tuple[Problem, ...], future: str, spare: int 
 
 
 def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
-    details = "; ".join(f"{server_id}, {each.why}, for {rough(each.for_s)}" for server_id, each in down.items())
+    details = "; ".join(
+        f"{server_id}, {each.why}{f', for {rough(each.for_s)}' if each.for_s >= 1 else ''}"
+        for server_id, each in down.items()
+    )
     missing = -spare_voters(membership, down)
     if missing > 0:
         advice = (

@@ -12,7 +12,7 @@ const milliseconds = (seconds) => (seconds < 0.1 ? (seconds * 1000).toFixed(1) :
 const CHARTS = [
   { field: "writes_per_s", name: "Writes", unit: "per second", format: number, least: 10 },
   { field: "latency_s", name: "Write latency", unit: "ms, mean", format: milliseconds, least: 0.005 },
-  { field: "lag", name: "Lag of the slowest server", unit: "entries", format: number, least: 100 },
+  { field: "lag", name: "Lag of the slowest follower", unit: "entries", format: number, least: 100 },
 ];
 
 let samples = [];
@@ -24,7 +24,7 @@ export function showCharts(history) {
   samples = history.samples;
   span = Math.max(30, history.now_s - (samples[0]?.time_s ?? history.now_s));
   first = history.now_s - span;
-  write(byId("window"), `last ${duration(span + 1)}`);
+  write(byId("window"), `last ${duration(Math.ceil(span))}`);
   CHARTS.forEach(draw);
 }
 
@@ -47,7 +47,7 @@ function draw(chart) {
   const value = sample?.[chart.field] ?? null;
   const isPicked = picked !== null && sample !== undefined;
   part("cursor").setAttribute("d", isPicked ? `M${x(sample)} 0V${HEIGHT}` : "");
-  write(part("value"), value === null ? "–" : chart.format(value));
+  write(part("value"), value === null ? "\u200b" : chart.format(value)); // The line keeps its height.
   write(part("unit"), value !== null ? chart.unit : sample?.writes_per_s === 0 ? "no writes" : "no data");
   write(part("top"), isPicked ? `at ${clock(sample.time_s)}` : known.length ? `peak ${chart.format(peak)}` : "");
 }

@@ -7,6 +7,7 @@ import { ask, byId, capital, clock, duration, element, number, pageOf, showList,
 const HEALTH_MS = 400;
 const HISTORY_MS = 1000;
 const FEW_EVENTS = 5;
+const REPLICAS = { equal: "replicas equal", differs: "replicas differ", "not checked": "replicas not compared" };
 const STATES = { up: "Up", warning: "Has a problem", out: "Can't serve", down: "Down" };
 
 let health = null;
@@ -17,14 +18,14 @@ function showHealth() {
   const { verdict, servers, server_id } = health;
   showState(verdict.state, capital(verdict.state), verdict.outlook || noOutlook(verdict));
   write(byId("seen-from"), `seen from ${server_id}`);
-  write(byId("term"), servers.length ? `term ${number(health.term)}` : "none yet");
+  write(byId("term"), servers.length ? `term ${number(health.term)} · ${REPLICAS[health.replicas]}` : "none yet");
   showList(byId("problems"), verdict.problems, "problem", (_, at) => `${at}`, (item, problem) => {
     write(item.querySelector(".sentence"), problem.sentence);
     write(item.querySelector(".advice"), problem.advice);
   });
-  showQuorum(verdict.failures_survived === null ? [] : servers.filter(isVoter));
+  showQuorum(verdict.failures_survived === null ? [] : servers.filter(isVoter), verdict.failures_survived);
   showList(byId("servers"), servers, "server", (server) => server.server_id, showServer);
-  byId("add").hidden = verdict.failures_survived === null;
+  byId("add").hidden = verdict.failures_survived === null || !health.leader_id;
 }
 
 const noOutlook = (verdict) =>
@@ -43,9 +44,9 @@ function showState(state, word, outlook) {
   byId("problems").hidden = isLost;
 }
 
-function showQuorum(voters) {
-  const working = voters.filter((server) => !hasFailed(server)).length;
+function showQuorum(voters, spare) {
   const needed = Math.floor(voters.length / 2) + 1;
+  const working = Math.min(Math.max(needed + spare, 0), voters.length);
   byId("quorum").hidden = !voters.length;
   byId("pips").replaceChildren(...voters.map((_, at) => element("span", "", { className: at < working ? "" : "failed" })));
   write(byId("quorum-text"), `${working} of ${voters.length} voters working, ${needed} needed`);
@@ -63,8 +64,7 @@ function showServer(card, server) {
   write(link, server.server_id);
   page ? link.setAttribute("href", page) : link.removeAttribute("href");
   write(part("note"), noteOf(server));
-  write(part("applied"), number(server.applied_index));
-  write(part("lag"), number(isLeader ? null : server.lag));
+  write(part("lag"), number(server.lag));
   write(part("clients"), number(server.clients));
   write(part("uptime"), duration(server.uptime_s));
   write(part("version"), server.version && `txraft ${server.version}`);

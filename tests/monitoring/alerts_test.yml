@@ -1,0 +1,91 @@
+# For `promtool test rules`. test_metrics.py runs it.
+rule_files: [../../txraft/monitoring/alerts.yml]
+evaluation_interval: 15s
+tests:
+  - name: a server that is cut off is down, and the cluster is not unavailable
+    interval: 15s
+    input_series:
+      - {series: 'txraft_verdict{job="txraft", instance="a", state="unavailable"}', values: 0x20}
+      - {series: 'txraft_role{job="txraft", instance="a", role="leader"}', values: 1x20}
+      - {series: 'txraft_problem{job="txraft", instance="a", code="voters_down", server="c"}', values: 1x20}
+      - {series: 'txraft_verdict{job="txraft", instance="c", state="unavailable"}', values: 1x20}
+      - {series: 'txraft_role{job="txraft", instance="c", role="leader"}', values: 0x20}
+      - {series: 'txraft_problem{job="txraft", instance="c", code="no_majority", server="a"}', values: 1x20}
+      - {series: 'txraft_problem{job="txraft", instance="c", code="voters_down", server="b"}', values: 1x20}
+    alert_rule_test:
+      - {eval_time: 45s, alertname: TxraftServerDown}
+      - {eval_time: 4m, alertname: TxraftUnavailable}
+      - {eval_time: 4m, alertname: TxraftDegraded}
+      - eval_time: 1m
+        alertname: TxraftServerDown
+        exp_alerts:
+          - exp_labels: {job: txraft, server: c, severity: warning}
+            exp_annotations: {summary: c of txraft is down}
+
+  - name: an election is no outage, but a lost majority is
+    interval: 15s
+    input_series:
+      - {series: 'txraft_verdict{job="txraft", instance="a", state="unavailable"}', values: 0 1 0 0 1 1}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: TxraftUnavailable}
+      - {eval_time: 30s, alertname: TxraftUnavailable}
+      - eval_time: 75s
+        alertname: TxraftUnavailable
+        exp_alerts:
+          - exp_labels: {job: txraft, severity: critical}
+            exp_annotations: {summary: txraft takes no writes}
+
+  - name: the last server that stops answering is noticed
+    interval: 15s
+    input_series:
+      - {series: 'up{job="txraft-eu", instance="a"}', values: 0x10}
+      - {series: 'up{job="txraft-eu", instance="b"}', values: 1 1 1 1 0x6}
+      - {series: 'up{job="other", instance="x"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 45s, alertname: TxraftNoServerAnswers}
+      - eval_time: 90s
+        alertname: TxraftNoServerAnswers
+        exp_alerts:
+          - exp_labels: {job: txraft-eu, severity: critical}
+            exp_annotations: {summary: No server of txraft-eu answers Prometheus}
+
+  - name: different states fire at once, and other problems once for all who report them
+    interval: 15s
+    input_series:
+      - {series: 'txraft_comparison{job="txraft", instance="a", result="differs"}', values: 0 1x10}
+      - {series: 'txraft_problem{job="txraft", instance="a", code="disk_full", server="b"}', values: 1x10}
+      - {series: 'txraft_problem{job="txraft", instance="b", code="disk_full", server="b"}', values: 1x10}
+    alert_rule_test:
+      - {eval_time: 0s, alertname: TxraftReplicasDiffer}
+      - eval_time: 15s
+        alertname: TxraftReplicasDiffer
+        exp_alerts:
+          - exp_labels: {job: txraft, severity: critical}
+            exp_annotations: {summary: The servers of txraft have different states}
+      - eval_time: 2m
+        alertname: TxraftDegraded
+        exp_alerts:
+          - exp_labels: {job: txraft, server: b, code: disk_full, severity: warning}
+            exp_annotations: {summary: "b of txraft has a problem: disk_full"}
+
+  - name: many elections and a slow disk
+    interval: 1m
+    input_series:
+      - {series: 'txraft_leader_changes_total{job="txraft", instance="a"}', values: 0+1x30}
+      - {series: 'txraft_disk_sync_duration_seconds_bucket{job="txraft", instance="a", le="0.1"}', values: 0+90x30}
+      - {series: 'txraft_disk_sync_duration_seconds_bucket{job="txraft", instance="a", le="0.25"}', values: 0+100x30}
+      - {series: 'txraft_disk_sync_duration_seconds_bucket{job="txraft", instance="a", le="+Inf"}', values: 0+100x30}
+      - {series: 'txraft_disk_sync_duration_seconds_bucket{job="txraft", instance="b", le="0.1"}', values: 0+100x30}
+      - {series: 'txraft_disk_sync_duration_seconds_bucket{job="txraft", instance="b", le="+Inf"}', values: 0+100x30}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TxraftManyElections}
+      - eval_time: 15m
+        alertname: TxraftManyElections
+        exp_alerts:
+          - exp_labels: {job: txraft, severity: warning}
+            exp_annotations: {summary: txraft had more than 10 leaders in 30 minutes}
+      - eval_time: 15m
+        alertname: TxraftSlowDisk
+        exp_alerts:
+          - exp_labels: {job: txraft, instance: a, severity: warning}
+            exp_annotations: {summary: Disk syncs of a take more than 100 ms}

@@ -1,0 +1,54 @@
+# Alert rules for Prometheus. They take each scrape job for one cluster, and the jobs' names to begin with "txraft".
+# `raftctl health` says what to do about each alert.
+groups:
+  - name: txraft
+    rules:
+      - alert: TxraftUnavailable
+        # One server that is cut off says "unavailable", too. So this waits until none says otherwise.
+        expr: min by (job) (txraft_verdict{state="unavailable"}) == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} takes no writes"
+
+      - alert: TxraftNoServerAnswers
+        expr: max by (job) (up{job=~"txraft.*"}) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No server of {{ $labels.job }} answers Prometheus"
+
+      - alert: TxraftReplicasDiffer
+        expr: max by (job) (txraft_comparison{result="differs"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The servers of {{ $labels.job }} have different states"
+
+      - alert: TxraftServerDown
+        # Only the leader is asked, because a server that is cut off blames the others.
+        expr: max by (job, server) (txraft_problem{code=~"voters_down|learner_down"} and on (job, instance) txraft_role{role="leader"} == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} of {{ $labels.job }} is down"
+
+      - alert: TxraftDegraded
+        # Every other reason of the verdict, such as a full disk, failing snapshots or a certificate that expires.
+        expr: max by (job, code, server) (txraft_problem{code!~"voters_down|learner_down|no_majority|no_leader|not_a_member|diverged"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} of {{ $labels.job }} has a problem: {{ $labels.code }}"
+
+      - alert: TxraftManyElections
+        expr: max by (job) (increase(txraft_leader_changes_total[30m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} had more than 10 leaders in 30 minutes"
+
+      - alert: TxraftSlowDisk
+        expr: histogram_quantile(0.99, rate(txraft_disk_sync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Disk syncs of {{ $labels.instance }} take more than 100 ms"
