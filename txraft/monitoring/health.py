@@ -80,7 +80,7 @@ class Health:
     def __init__(
         self, node: RaftNode, seconds: Callable[[], float], warnings: Callable[[], Iterable[str]] = tuple
     ) -> None:
-        """:param warnings: returns sentences about this server that the node doesn't know."""
+        """:param warnings: returns sentences about this server's certificate, or its ports without encryption."""
         self.node = node
         self.own = ServerReport()
         self.leaders: ServerReport | None = None
@@ -152,7 +152,7 @@ class Health:
 
     def _report(self, status: NodeStatus, now: float) -> ServerReport:
         reasons = [reason for reason in self.node.reasons() if reason.code != "voters_down"]
-        reasons += [Reason("warning", _as_sentence(sentence)) for sentence in self._warnings()]
+        reasons += [Reason("encryption", _as_sentence(sentence)) for sentence in self._warnings()]
         down = self._down(status, now)
         if status.leader_id is not None:
             reasons += self._slow_reasons(status, down, now)
@@ -176,9 +176,10 @@ class Health:
         raft = self.node.live_raft()
         if raft is None:
             return {}
-        # A new leader needs an election timeout to notice who is silent. Until then, only the links tell.
+        # A leader can't use a voter without a link. A follower's own links tell only until a new leader has had the
+        # time to notice who is silent.
         notice_s = 2 * self.node.settings.max_election_timeout / 1000
-        by_link = status.leader_id is None or now - self._elections[-1][1] < notice_s
+        by_link = status.leader_id in (None, status.server_id) or now - self._elections[-1][1] < notice_s
         silent = silent_voters(raft) if status.leader_id is not None else ()
         down = {
             member.server_id: member

@@ -1,0 +1,250 @@
+"""The verdict, readiness, the log and the history, on each server of simulated clusters."""
+
+from __future__ import annotations
+
+import pytest
+from watched import Watched, verdicts_in
+
+import txraft
+from txraft.core.change import Change
+from txraft.monitoring import reports
+from txraft.monitoring.reports import Finding, ServerReport
+from txraft.monitoring.verdict import rough
+from txraft.node.reason import Reason
+from txraft.testing.cluster import Cluster
+
+
+def codes(verdict):
+    return [problem.code for problem in verdict.problems]
+
+
+@pytest.mark.parametrize(
+    ("size", "summary"),
+    [
+        (1, "Healthy: the only voter is up. The cluster survives no failure; that takes three voters."),
+        (3, "Healthy: all 3 voters are up. The cluster survives 1 more failure."),
+        (5, "Healthy: all 5 voters are up. The cluster survives 2 more failures."),
+    ],
+)
+def test_a_healthy_cluster_says_how_many_failures_it_survives(size, summary):
+    cluster = Watched(size=size)
+    assert cluster.agreed().summary == summary
+    assert [cluster.why_not_ready(server_id) for server_id in cluster.ids] == [""] * size
+
+
+def test_a_dead_server_and_a_lost_majority_have_different_verdicts_and_one_line_each_in_the_log(logged):
+    cluster = Watched()
+    first, second = cluster.followers
+    del logged[:]
+    cluster.crash(first)
+    cluster.network.partition([first], [second, cluster.leader_id])
+    cluster.run(3.5)
+    assert cluster.agreed().summary == (
+        f"Degraded: 1 of 3 voters is down ({first}, cut, for 3 s). One more failure stops the cluster."
+    )
+    assert f"raftctl replace {first} NEW" in cluster.agreed().problems[0].advice
+    assert [level for level, _ in verdicts_in(logged)] == ["warn", "warn"], "one line on each server"
+    assert cluster.why_not_ready(second) == ""
+
+    del logged[:]
+    cluster.crash(second)
+    cluster.network.partition([first], [second], [cluster.leader_id])
+    cluster.run(3)
+    verdict = cluster.agreed()
+    assert (verdict.state, verdict.failures_survived, codes(verdict)) == ("unavailable", -1, ["no_majority"])
+    [(level, text)] = verdicts_in(logged)
+    assert level == "error" and text.endswith("The cluster has no majority and takes no writes.")
+    assert cluster.why_not_ready(cluster.leader_id).startswith("2 of 3 voters are down")
+
+    cluster.network.heal()
+    cluster.start(first, second)
+    cluster.run(5)
+    assert ("warn", cluster.agreed().summary) in verdicts_in(logged) and cluster.agreed().state == "healthy"
+
+
+def test_a_duration_has_one_unit():
+    assert [rough(seconds) for seconds in (119, 360, 7200, 200_000)] == ["119 s", "6 min", "2 h", "2 d"]
+
+
+def test_the_verdict_is_never_healthy_between_the_end_of_a_leader_and_its_return():
+    cluster = Watched()
+    cluster.crash(cluster.leader_id)
+    cluster.network.partition([cluster.leader_id], cluster.followers)
+    watcher = cluster.followers[0]
+    assert cluster.run_until(lambda: cluster.node(watcher).raft.leader_id != cluster.leader_id)
+    for _ in range(200):
+        assert cluster.verdict(watcher).state != "healthy"
+        cluster.run(0.01)
+
+
+def test_a_server_that_only_misses_the_leader_knows_from_its_peer_that_the_cluster_works():
+    cluster = Watched()
+    victim = cluster.followers[0]
+    cluster.network.cut(cluster.leader_id, victim)
+    cluster.network.cut(victim, cluster.leader_id)
+    cluster.run(3)
+    verdict = cluster.verdict(victim)
+    assert (verdict.state, verdict.failures_survived) == ("degraded", 0)
+    assert {problem.server_ids for problem in verdict.problems} == {(victim,)}
+    assert cluster.why_not_ready(victim).startswith(f"1 of 3 voters is down ({victim}, no answer to the leader")
+
+
+def test_a_broken_link_between_followers_is_a_problem_but_no_failure():
+    cluster = Watched()
+    cluster.network.cut(*cluster.followers)
+    cluster.run(7)
+    verdict = cluster.verdict(cluster.leader_id)
+    assert (verdict.state, verdict.failures_survived, {*codes(verdict)}) == ("degraded", 1, {"link_down"})
+
+
+def test_the_full_disk_of_a_follower_shows_on_all_servers_and_counts_as_a_failure():
+    cluster = Watched()
+    full, other = cluster.followers
+    cluster.servers[full].disk.fill()
+    while not cluster.node(full).status().storage.full:
+        cluster.write(count=50)
+    cluster.run(1)
+    verdict = cluster.agreed()
+    assert verdict.summary.startswith(f"Degraded: On {full}: The disk takes no more data")
+    assert verdict.failures_survived == 0 and "Free some space" in verdict.problems[0].advice
+    assert cluster.why_not_ready(full) and not cluster.why_not_ready(other)
+    assert {each.server_id: each.state for each in cluster.operations[other].health.look().servers}[full] == "out"
+
+
+@pytest.mark.parametrize(
+    ("reason", "state", "survived"),
+    [
+        (Reason("mine", "Something is odd."), "degraded", 1),
+        (Reason("mine", "Something is odd.", is_out=True), "unavailable", 0),
+        # It gives clients no results, but it replicates.
+        (Reason("diverged", "Something is odd.", is_out=True), "degraded", 1),
+    ],
+)
+def test_a_check_on_the_leader_enters_the_verdict_of_all(reason, state, survived):
+    cluster = Watched()
+    cluster.node(cluster.leader_id).checks.append(lambda: [reason])
+    cluster.run(0.5)
+    verdict = cluster.agreed()
+    assert (verdict.state, verdict.failures_survived) == (state, survived)
+    assert verdict.problems[0].sentence == f"On {cluster.leader_id}: Something is odd."
+    assert bool(cluster.why_not_ready(cluster.leader_id)) is reason.is_out
+
+
+def test_what_all_servers_say_comes_once():
+    cluster = Watched()
+    for node in cluster.running():
+        node.checks.append(lambda: [Reason("mine", "The state is large.")])
+    cluster.run(0.5)
+    assert [problem.sentence for problem in cluster.agreed().problems] == ["The state is large."]
+
+
+@pytest.mark.parametrize(("share", "state"), [(0.25, "healthy"), (0.75, "degraded")])
+def test_a_wait_counts_if_it_takes_most_of_the_time(share, state):
+    cluster = Watched(size=1)
+    waits = [Reason("slow_disk", "Slow.", grace_s=5)]
+    cluster.node("s1").checks.append(lambda: waits if cluster.clock.now % 1 < share else [])
+    cluster.run(4)
+    assert cluster.agreed().state == "healthy"
+    cluster.run(20)
+    assert cluster.agreed().state == state
+    waits.clear()
+    cluster.run(6)
+    assert cluster.agreed().state == "healthy"
+
+
+def test_a_check_that_raises_is_logged_once_and_the_reports_go_on(logged):
+    cluster = Watched()
+    checks = cluster.node(cluster.followers[0]).checks
+    checks.append(lambda: 1 / 0)
+    cluster.run(2)
+    assert len([event for event in logged if "log_failure" in event]) == 1
+    checks[-1] = lambda: [Reason("mine", "Again.")]
+    cluster.run(1)
+    assert codes(cluster.agreed()) == ["mine"]
+
+
+def test_a_restarted_server_is_ready_only_when_it_has_caught_up():
+    cluster = Watched()
+    late = cluster.followers[0]
+    cluster.crash(late)
+    cluster.write(count=100)
+    goal = cluster.node(cluster.leader_id).raft.commit_index
+    cluster.run(2)
+    cluster.servers[late].disk_seconds = lambda: 0.9
+    cluster.start(late)
+    assert cluster.run_until(lambda: not cluster.why_not_ready(late))
+    assert cluster.node(late).raft.applied_index >= goal
+
+
+def test_a_server_outside_of_the_cluster_is_unavailable_but_logs_no_error(logged):
+    cluster = Watched(size=1, passive=1)
+    cluster.run(5)
+    verdict = cluster.verdict("s2")
+    assert (verdict.state, verdict.failures_survived, codes(verdict)) == ("unavailable", None, ["not_a_member"])
+    assert [level for level, _ in verdicts_in(logged)] == ["info", "warn"]
+
+
+def test_a_dead_learner_is_a_problem_but_no_failure():
+    cluster = Watched(passive=1)
+    cluster.node(cluster.leader_id).change_membership(Change(learners=("s4",)))
+    cluster.run(2)
+    cluster.crash("s4")
+    cluster.network.partition(["s4"], cluster.ids[:3])
+    cluster.run(3)
+    assert (codes(cluster.agreed()), cluster.agreed().failures_survived) == (["learner_down"], 1)
+
+
+@pytest.mark.long
+def test_leaders_that_change_again_and_again_are_a_problem_for_a_minute():
+    cluster = Watched()
+    for _ in range(5):
+        leader = cluster.elect()
+        leader.transfer_leadership(next(each for each in cluster.ids if each != leader.settings.server_id))
+        cluster.run(1)
+    assert codes(cluster.agreed()) == ["leader_changes"]
+    cluster.run(60)
+    assert cluster.agreed().state == "healthy"
+
+
+def test_a_follower_has_the_load_and_the_events_of_the_whole_cluster():
+    cluster = Watched(passive=1)
+    watcher, other = cluster.followers[:2]
+    for _ in range(30):
+        cluster.write(other, count=10)
+        cluster.run(0.1)
+    busy = cluster.operations[watcher].history.samples[-1]
+    assert 80 < busy.writes_per_s <= 100 and 0 < busy.latency_s < 0.1
+    cluster.node(other).take_snapshot()
+    cluster.node(cluster.leader_id).change_membership(Change(learners=("s4",)))
+    cluster.run(3)
+    events = [event.sentence.partition(", up to")[0] for event in cluster.operations[watcher].history.events]
+    assert {f"{other} has a new snapshot", "s4 is now a learner.", f"{cluster.leader_id} is the leader of term 2."} <= {
+        *events
+    }
+
+
+def test_a_server_of_an_earlier_release_gets_no_report_and_shows_its_version():
+    cluster = Watched()
+    old = cluster.followers[0]
+    cluster.crash(old)
+    cluster.servers[old].is_old = True
+    # The simulated network fails if such a server gets a report.
+    Cluster.start(cluster, old)
+    cluster.run(2)
+    seen = {each.server_id: each for each in cluster.operations[cluster.leader_id].health.look().servers}
+    assert (seen[old].state, seen[old].lag, seen[old].uptime_s) == ("up", 0, None)
+    versions = {each["server_id"]: each["version"] for each in cluster.operations[cluster.leader_id].members()}
+    assert (versions[old], versions[cluster.leader_id]) == ("0.1", txraft.__version__)
+
+
+@pytest.mark.parametrize(
+    "payload", [b"", b"[]", b"\xff", b'{"term": "x"}', b'{"findings": [{}]}', b'{"x":' + b"[" * 99_999]
+)
+def test_a_report_that_cannot_be_read_is_ignored(payload):
+    assert reports.decode(payload) is None
+
+
+def test_a_report_may_have_fields_of_a_later_release_and_any_text():
+    assert reports.decode(b'{"term": 3, "later": [1]}') == ServerReport(term=3)
+    report = ServerReport(findings=(Finding("disk_full", "/data/\udcff" + "x" * 10**6),))
+    assert reports.decode(reports.encode(report)) == report
