@@ -46,6 +46,7 @@ NAVIGATION = {
     ],
     "Run a cluster": [
         "operate",
+        "monitoring",
         "encrypt",
         "users",
         "backup",

@@ -199,7 +199,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft.config.plugins": ("txraft.core.machine_id", "txraft.interfaces", "txraft.errors", "txraft.typed"),
     "txraft.config.values": ("txraft.errors", "txraft.net.addresses"),
     "txraft.config.sources": ("txraft.errors",),
-    "txraft.config.report": ("txraft.config", "txraft.kv.options"),
+    "txraft.config.report": ("txraft.config", "txraft.kv.options", "txraft.net.addresses"),
     "txraft.plain_ports": ("txraft.config.keys", "txraft.errors", "txraft.net.addresses"),
     "txraft.supervision": (),
     "txraft.text": (),

@@ -273,6 +273,7 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (Greeting(report.summary(config, plugin.name), lambda: [*report.warnings(config), *warnings()]), "data_dir"),
+        (Greeting(report.ports(config, getattr(front_end, "listens_on", None)), tuple), "data_dir"),
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects)

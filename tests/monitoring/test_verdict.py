@@ -11,7 +11,6 @@ from txraft.monitoring import reports
 from txraft.monitoring.reports import Finding, ServerReport
 from txraft.monitoring.verdict import rough
 from txraft.node.reason import Reason
-from txraft.testing.cluster import Cluster
 
 
 def codes(verdict):
@@ -223,18 +222,19 @@ def test_a_follower_has_the_load_and_the_events_of_the_whole_cluster():
     }
 
 
-def test_a_server_of_an_earlier_release_gets_no_report_and_shows_its_version():
-    cluster = Watched()
-    old = cluster.followers[0]
-    cluster.crash(old)
-    cluster.servers[old].is_old = True
-    # The simulated network fails if such a server gets a report.
-    Cluster.start(cluster, old)
-    cluster.run(2)
-    seen = {each.server_id: each for each in cluster.operations[cluster.leader_id].health.look().servers}
-    assert (seen[old].state, seen[old].lag, seen[old].uptime_s) == ("up", 0, None)
-    versions = {each["server_id"]: each["version"] for each in cluster.operations[cluster.leader_id].members()}
-    assert (versions[old], versions[cluster.leader_id]) == ("0.1", txraft.__version__)
+@pytest.mark.parametrize("old", ["s1", "s2", "s3"])
+def test_a_server_of_an_earlier_release_gets_no_report_and_shows_its_version(old):
+    """The simulated network fails if such a server gets a report. In one of these cases, it leads."""
+    cluster = Watched(old=old)
+    cluster.run(3)
+    new = next(server_id for server_id in cluster.ids if server_id != old)
+    seen = {each.server_id: each for each in cluster.operations[new].health.look().servers}
+    assert (seen[old].state, seen[old].uptime_s, seen[old].version) == ("up", None, "0.1")
+    assert (seen[new].version, cluster.verdict(new).state, cluster.why_not_ready(new)) == (
+        txraft.__version__,
+        "healthy",
+        "",
+    )
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,14 @@ from txraft.testing.cluster import Cluster
 
 
 class Watched(Cluster):
-    """`leader_id` and `followers` are those after the start."""
+    """`leader_id` and `followers` are those after the start. The server `old` has an earlier release."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, old: str = "", **options: Any) -> None:
         super().__init__(**{"seed": 1} | options)
         self.segment_bytes = 1 << 18
         self.operations: dict[str, Operations] = {}
+        if old:
+            self.servers[old].is_old = True
         self.start()
         self.leader_id = self.elect().settings.server_id
         self.followers = [server_id for server_id in self.ids if server_id != self.leader_id]
@@ -29,6 +31,8 @@ class Watched(Cluster):
         for server_id in server_ids or self.ids:
             server = self.servers[server_id]
             operations = self.operations[server_id] = Operations(server.node, seconds=server.clock.seconds)
+            if server.is_old:
+                continue
             Monitor(operations.health, operations.history, server.clock, self.clock.seconds).startService()
 
     def verdict(self, server_id: str) -> Verdict:

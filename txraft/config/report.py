@@ -7,6 +7,7 @@ import os
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
 from txraft.kv.options import OPTIONS
+from txraft.net.addresses import format_address
 
 _KNOWN = KEYS | OPTIONS
 
@@ -24,6 +25,20 @@ def summary(config: Config, machine: str) -> str:
         f"{config.file or 'no configuration file'}: server {config.server_id}, {members}, state machine {machine}, "
         f"data in {config.data_dir}{safety}"
     )
+
+
+def ports(config: Config, clients: tuple[str, int] | None) -> str:
+    """Return one line that says where the server listens. `clients` is None if the state machine doesn't say."""
+    places = {
+        "clients": clients or (None, None),
+        "other servers": (config.rpc_bind_ip, config.rpc_port),
+        "the dashboard and raftctl": (config.http_bind_ip, config.http_server_port),
+        "probes and metrics": (config.metrics_bind_ip, config.metrics_port),
+        "telnet": (config.manhole_bind_ip, config.manhole_port),
+        "SSH": (config.manhole_ssh_bind_ip, config.manhole_ssh_port),
+    }
+    opened = [f"{format_address(host, port)} for {use}" for use, (host, port) in places.items() if host and port]
+    return f"listening on {', '.join(opened)}"
 
 
 def origins(config: Config) -> list[str]:
