@@ -8,12 +8,14 @@ from types import GeneratorType
 import pytest
 from kv_support import Server, resp
 
+from txraft.core.log import EntryKind, EntryRun
 from txraft.kv import containers
 from txraft.kv.fields import pack_fields
 from txraft.kv.garbage import SLICE_ITEMS
 from txraft.kv.machine import KeyValueMachine, Op, Query, finish, pack_set
 from txraft.kv.server import Bounds
 from txraft.kv.values import NOT_A_FLOAT
+from txraft.node.state import State
 
 MEMBERS = [b"%d" % number for number in range(5000)]
 FILLING = {
@@ -228,3 +230,33 @@ def test_a_script_gets_the_same_random_key_whatever_clients_have_asked():
 def test_scripts_of_version_2_do_not_know_the_new_commands(name):
     refused = call(machine_of(2), b"eval", b"100 100 00", b"return redis.pcall(ARGV[1])", b"0", name)
     assert b"Unknown Redis command" in refused.text
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        resp("EVAL", "redis.call('incr', 'n') return string.rep('x', 300000)", 0),
+        resp("MULTI") + resp("INCR", "n") + resp("HGETALL", "big") + resp("EXEC"),
+    ],
+    ids=["scripts", "transactions"],
+)
+def test_pipelined_writes_stop_while_the_client_leaves_too_much_unread(request_):
+    server, client, _ = counted_reads(1 << 20)
+    replies = client.send(request_)
+    client.protocol.pauseProducing()
+    client.send(request_ * 30)
+    server.clock.advance(0)
+    assert int(server.machine.get(b"n")) <= 9
+    client.protocol.resumeProducing()
+    server.clock.advance(0)
+    assert server.machine.get(b"n") == b"31"
+    assert len(client.received()) >= 30 * len(replies)
+
+
+def test_the_server_lets_this_machine_stop_early_unless_a_subclass_has_its_own_apply():
+    class Own(KeyValueMachine):
+        def apply(self, first_index, commands, time_ms):
+            return super().apply(first_index, commands, time_ms)
+
+    run = EntryRun(1, 1, EntryKind.COMMAND, 0, [pack_set(b"a", b"")] * 3)
+    assert [len(State(kind()).apply(run, lambda: True)) for kind in (KeyValueMachine, Own)] == [1, 3]

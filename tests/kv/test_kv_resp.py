@@ -113,6 +113,8 @@ class SplitterTests(SynchronousTestCase):
             b"*a\r\n",
             b"*2\r\n$1\r\na\r\nget a\r\n",
             b"*-x\r\n",
+            b"*1\r\n+PING\r\n",
+            b"*1\r\n(1\r\n",
             b"*1\r\n*-1\r\n",
             b"*1\r\n$99999999999999999999\r\n",
         ):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -25,6 +27,7 @@ from txraft.kv.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
 from txraft.kv.versions import VERSION
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions import UPGRADE
 
 _MAX_BYTES = 1 << 20
 _LIMITS = Limits(16 << 10, 512 << 10, lambda: bytes(8))
@@ -38,26 +41,51 @@ class Target(NamedTuple):
     us_per_byte: float = 5
 
 
-def _requests(pieces: Sequence[bytes]) -> tuple[list[Request], bool]:
+def _requests(pieces: Sequence[bytes]) -> list[Request]:
     splitter = RequestSplitter(_MAX_BYTES)
     requests: list[Request] = []
-    try:
+    with suppress(BrokenStream):
         for piece in pieces:
             splitter.split(piece, requests)
-    except BrokenStream:
-        return requests, True
-    return requests, False
+    return requests
+
+
+_ARRAY = re.compile(rb"\*(0|-?[1-9]\d{0,3})\r\n")
+_BULK = re.compile(rb"\$(0|[1-9]\d{0,3})\r\n")
+
+
+def _valid_requests(data: bytes) -> tuple[list[Request], bool]:
+    """Parse in the plainest way. Return the valid requests, and whether it is certain that no other may be found."""
+    requests: list[Request] = []
+    at = 0
+    while at < len(data):
+        if data[at : at + 1] != b"*":
+            stop = data.index(b"\n", at)
+            requests.append(data[at:stop].removesuffix(b"\r"))
+            at = stop + 1
+            continue
+        if (head := _ARRAY.match(data, at)) is None:
+            break
+        at, arguments = head.end(), []
+        for _ in range(int(head[1])):
+            if (bulk := _BULK.match(data, at)) is None:
+                return requests, data[at : at + 1] not in b"$"
+            at = bulk.end() + int(bulk[1]) + 2
+            if data[at - 2 : at] != b"\r\n":
+                return requests, False
+            arguments.append(data[bulk.end() : at - 2])
+        requests += [arguments] if arguments else []
+    return requests, at == len(data)
 
 
 def check_resp(data: bytes) -> None:
-    """A valid stream has the same requests, however it is cut."""
-    # The splitter holds back what may be the beginning of a header, until another byte comes.
+    """The splitter finds the valid requests, however the stream is cut, and none after a wrong argument."""
     data += b"\n"
-    whole, is_broken = _requests([data])
-    step = len(data) // 40 + 1
-    cut, is_cut_broken = _requests([data[at : at + step] for at in range(0, len(data), step)])
-    assert is_broken or is_cut_broken or whole == cut, (whole, cut)
-    for request in whole:
+    expected, is_all = _valid_requests(data)
+    for step in (len(data) // 40 + 1, len(data)):
+        found = _requests([data[at : at + step] for at in range(0, len(data), step)])
+        assert (found if is_all else found[: len(expected)]) == expected, (step, found, expected)
+    for request in expected:
         if isinstance(request, bytes):
             with suppress(BrokenStream):
                 split_inline(request)
@@ -134,12 +162,20 @@ class _Shop(Machine):
 
     @command
     def put(self, item: _Item, count: int, tags: set[str], extra: dict[int, bytes] | None = None) -> int:
-        self.items[item.name] = item
+        self.items = {item.name: item}
         return count
 
     @query
     def get(self, name: str) -> _Item | None:
         return self.items.get(name)
+
+
+@cache
+def _shop() -> TypedStateMachine:
+    machine = TypedStateMachine(_Shop)
+    assert machine.upgrade is not None
+    machine.apply(1, [machine.upgrade], 0)
+    return machine
 
 
 def check_frames(data: bytes) -> None:
@@ -148,10 +184,10 @@ def check_frames(data: bytes) -> None:
         for stream in (data, frame(data) if data else b""):
             with suppress(ProtocolError):
                 wire.Reader[Any](kind, _MAX_BYTES).feed(stream)
-    machine = TypedStateMachine(_Shop)
-    assert machine.upgrade is not None
-    assert len(machine.apply(1, [machine.upgrade, data], 0)) == 2
-    machine.query(data)
+    # The port refuses commands that begin like an upgrade.
+    if not data.startswith(UPGRADE):
+        assert len(_shop().apply(2, [data], 0)) == 1
+    _shop().query(data)
 
 
 def _frame_seeds() -> list[bytes]:

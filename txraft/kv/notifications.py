@@ -107,7 +107,6 @@ class Notifier:
 
     def _wait(self) -> None:
         self._is_waiting = True
-        self._turn.is_over()
         self._turn.wait(self._send)
 
     def _send(self) -> None:

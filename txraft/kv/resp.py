@@ -26,8 +26,11 @@ Request = list[bytes] | bytes
 _STAR = 0x2A
 # A header for ten elements or more, for which hiredis allocates a list at once. Or the beginning of such a header,
 # or of one with a negative count.
-_LIST_HEADER = re.compile(rb"\*(?:\d{2,10}|-|\d?\Z)")
-_LIST_OR_PUSH_HEADER = re.compile(rb"[*>](?:\d{2,10}|-|\d?\Z)")
+_LIST_HEADER = re.compile(rb"\*(?:\d{2,10}|(?<![^\n]\*)-|\d?\Z)")
+# hiredis returns these types like bulk strings: simple and verbatim strings, and big numbers.
+_OTHER_STRING = re.compile(rb"\n[+=(]")
+# Also the header of a push message, and the beginning of another string. It takes longer to search for.
+_ANY_HEADER = re.compile(rb"[*>+=(](?:(?<=[*>])(?:\d{2,10}|\d?\Z)|(?<![^\n].)(?:(?<=\*)-|(?<![*>])))")
 _NEGATIVE_HEADER = re.compile(rb"\*-[1-9]\d{0,17}\r\n")
 _HEADER_BYTES = 11
 _MIN_ARGUMENT_BYTES = 6
@@ -92,7 +95,7 @@ class RequestSplitter:
         Return False if it may be anything else. Then nothing was taken.
         """
         # There is only one header, with one digit. So hiredis allocates no long list.
-        if data[:1] != b"*" or data[2:4] != b"\r\n" or b"\n*" in data or b">" in data:
+        if data[:1] != b"*" or data[2:4] != b"\r\n" or b"\n*" in data or b">" in data or _OTHER_STRING.search(data):
             return False
         reader = self._reader
         try:
@@ -141,7 +144,8 @@ class RequestSplitter:
         bytes that look like a header. In this case, the reader still has unparsed bytes before them.
         """
         start = 0
-        for match in (_LIST_OR_PUSH_HEADER if b">" in data else _LIST_HEADER).finditer(data):
+        is_odd = b">" in data or data[0] in b"+=(" or _OTHER_STRING.search(data)
+        for match in (_ANY_HEADER if is_odd else _LIST_HEADER).finditer(data):
             at = match.start()
             if self._feed(data[start:at], requests):
                 return at, True
@@ -220,6 +224,7 @@ _INLINE_ARGUMENT = re.compile(
     """,
     re.DOTALL | re.VERBOSE,
 )
+_MAX_QUOTED_ARGUMENTS = 25_000
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _CONTROLS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
@@ -228,16 +233,19 @@ def split_inline(line: bytes) -> list[bytes]:
     """
     Return the arguments of a Redis command that is written as a line, such as `SET fruit "red apple"`.
 
-    :raises BrokenStream: the quotes are unbalanced.
+    :raises BrokenStream: the quotes are unbalanced, or there are far more arguments than a command may have.
     """
     if b'"' not in line and b"'" not in line:
         return line.split()
     line = line.strip()
-    arguments, position = [], 0
+    arguments: list[bytes] = []
+    position = 0
     while position < len(line):
         match = _INLINE_ARGUMENT.match(line, position)
         if match is None:
             raise BrokenStream("Protocol error: unbalanced quotes in request")
+        if len(arguments) >= _MAX_QUOTED_ARGUMENTS:
+            raise BrokenStream("Protocol error: too many arguments in an inline request")
         plain, double, single = match.groups(b"")
         arguments.append(plain + _ESCAPE.sub(_unescape, double) + single.replace(b"\\'", b"'"))
         position = match.end()

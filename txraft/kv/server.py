@@ -85,6 +85,9 @@ MERGE_BYTES = 256 * 1024
 VANISHED_S = 60
 """A client that hasn't answered for this long, not even on the level of TCP, is disconnected."""
 
+MAX_SCRIPTS = 8
+"""How many scripts of one client are in the log at a time. A short one may return many MB."""
+
 UNREAD_S = 5
 """How long a client with `unread_bytes` of replies may read nothing before it is disconnected."""
 
@@ -97,6 +100,7 @@ LARGE_READ = 4096
 
 
 _LOCAL = Kind.LOCAL  # An attribute of an Enum costs each request as much as a call.
+_CALL = int(Op.CALL)
 _ALONE = (Kind.SEARCH, Kind.IN_ORDER)
 """Requests of these kinds are the only ones at the node for their connection."""
 
@@ -119,6 +123,7 @@ class _Batch:
         "max_requests",
         "received_bytes",
         "requests",
+        "scripts",
         "unread_bytes",
     )
 
@@ -127,6 +132,7 @@ class _Batch:
         self.formats = formats
         self.requests: list[Any] = []
         self.max_requests = 1 if kind in _ALONE else MERGE_REQUESTS
+        self.scripts = 0
         self.received_bytes = 0
         self.unread_bytes = 0
         self.is_answered = False
@@ -331,8 +337,9 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         self._open: _Batch | None = None
         self._kind_at_node = Kind.LOCAL
         self._batches_at_node = 0
-        # A costly batch whose reads wait until the client has read replies.
-        self._stalled: _Batch | None = None
+        self._scripts_at_node = 0
+        # The work that waits until the client has read replies.
+        self._stalled: Callable[[], None] | None = None
         # Of the requests without an answer from the node.
         self._requests = 0
         self._received_bytes = 0
@@ -645,6 +652,15 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             if request[0] > LAST_OP_OF_VERSION_1 and command.kind is Kind.WRITE:
                 self._check_versions(command.since)
             self._add(command.kind, session.formats, request)
+            if request[0] == _CALL and command.kind is Kind.WRITE and command.name.startswith("eval"):
+                self._count_script()
+
+    def _count_script(self) -> None:
+        """The last request is a script."""
+        batch = self._waiting[-1]
+        batch.scripts += 1
+        if batch.scripts == MAX_SCRIPTS:
+            batch.max_requests = 0
 
     def _check_versions(self, needed: int = 2) -> None:
         """
@@ -700,6 +716,12 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
                 kind = Kind.SEARCH if batch.is_costly else batch.kind
                 if self._batches_at_node and (kind is not self._kind_at_node or kind in _ALONE):
                     break
+                if self._scripts_at_node + batch.scripts > MAX_SCRIPTS:
+                    break
+                if self._unread_bytes >= self._bounds.unread_bytes:
+                    self._stalled = self._stalled or self._go_on
+                    break
+                self._scripts_at_node += batch.scripts
                 self._kind_at_node = kind
                 self._batches_at_node += 1
                 self._start(batch)
@@ -749,8 +771,9 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             self._settle_first(batch, results)
             self._read_on(batch)
             return
-        self._settle(batch, results)
+        self._settle(batch, results, is_counted=batch.scripts > 0)
         self._batches_at_node -= 1
+        self._scripts_at_node -= batch.scripts
         if not self._is_submitting:
             self._submit()
             self._deliver()
@@ -780,7 +803,7 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         if room > 0:
             self._turn.wait(partial(self._read_on, batch))
         else:
-            self._stalled = batch
+            self._stalled = partial(self._read_on, batch)
         self._deliver()
 
     def _query(self, request: bytes) -> object:
@@ -877,7 +900,7 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         if size and not self._is_waiting:
             write_now(self.transport, b"".join(replies))
         if self._stalled is not None and self._unread_bytes < self._bounds.unread_bytes:
-            self._turn.wait(partial(self._read_on, self._stalled))
+            self._turn.wait(self._stalled)
             self._stalled = None
         if self._session.is_closing and not batches:
             self._close()
