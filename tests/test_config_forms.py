@@ -108,6 +108,7 @@ def test_the_home_directory_is_expanded_in_every_path(name, path):
         ("data_dir=None", "missing value"),
         ("data_dir= # later", "has no value"),
         ("data_dir=da\u200bta", "invisible character"),
+        ("data_dir=my\xa0data", "invisible character"),
         ("servers=127.0.0.1; 127.0.0.2", "semicolon"),
         ("servers=127.0.0.1,127.0.0.2 and so on", "commas and also spaces"),
         ("log_segment_bytes=10M", "write 10MB for powers of 1000, or 10MiB for 1024"),
@@ -248,6 +249,7 @@ def test_debians_address_for_the_own_name_is_explained(hosts):
         "raft.conf:1: interface=n1 means 127.0.1.1 on this machine"
     )
     assert "127.0.1.1" in parse("interface=n1").warnings[0]
+    assert "kv_interface=n1 means 127.0.1.1" in report.warnings(parse("kv_interface=n1"))[0]
     assert parse("interface=n1\nservers=n1,n2\nrpc_bind_ip=0.0.0.0").warnings == ()
 
 

@@ -36,7 +36,7 @@ class Renewal(Service):
 
     def __init__(self, reactor: Any, config: Config, effects: Mapping[str, Effect]) -> None:
         self._effects = effects
-        self.effects = {**effects, **{key: partial(self._take, key) for key in KEYS if key in effects}}
+        self.effects = {key: partial(self._take, key) if key in KEYS else effect for key, effect in effects.items()}
         self._active = {key: (config, _stamp(key, config)) for key in KEYS if key in effects and getattr(config, key)}
         self._failed: set[str] = set()
         self._problems: dict[str, str] = {}

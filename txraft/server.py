@@ -93,7 +93,7 @@ class ServerService(MultiService):
 
     def stopService(self) -> Deferred[Any]:
         """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
-        stop = super().stopService
+        stop: Callable[[], Deferred[Any]] = super().stopService
         successor = _successor(self._node)
         if successor is None:
             return stop()

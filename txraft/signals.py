@@ -115,7 +115,9 @@ class Reload:
             else:
                 reloaded.append(key)
                 self._config = attrs.evolve(self._config, **{key: getattr(new, key)})
-        log.info("reloaded from {file}: {keys}", file=new.file, keys=", ".join(reloaded) or "nothing")
+        log.info(
+            "reloaded from {file}: {keys}", file=new.file or "the environment", keys=", ".join(reloaded) or "nothing"
+        )
         pending = changed_keys(self._config, new)
         if pending:
             log.warn("restart this server to make these changes take effect: {keys}", keys=", ".join(pending))

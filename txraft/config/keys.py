@@ -104,7 +104,8 @@ class Config:
         PATH,
         None,
         "Directory with this server's certificate, its key and the cluster's CA: server.pem, server.key and ca.pem. "
-        "`raftctl certs` makes it. If you set it, all ports except the manhole's are encrypted, and need a certificate "
+        "`raftctl certs` makes it. tls.crt, tls.key and ca.crt work, too. "
+        "If you set it, all ports except the manhole's are encrypted, and need a certificate "
         "of this CA. A relative path starts at the directory of this file.",
         section="Encryption",
     )
@@ -119,7 +120,7 @@ class Config:
         YES_NO,
         "no",
         "yes: with tls_dir, a client needs no certificate if it logs in with a user and a password, as in "
-        "rediss://user:password@host. While the cluster has no users, such clients are refused. Servers and operators "
+        "rediss://user:password@host. While clients need no password, they need a certificate. Servers and operators "
         "still need their certificates.",
     )
     data_dir: str = key(

@@ -25,6 +25,7 @@ from txraft.errors import ConfigError
 from txraft.net.addresses import (
     UnknownName,
     format_address,
+    hidden_loopback,
     interface_address,
     is_loopback,
     is_wildcard,
@@ -451,12 +452,11 @@ class _Reading:
             self.warn(f"{problem}, so it waits for `raftctl add {server_id}`", "servers")
 
     def _check_own_name(self, host: str, servers: Sequence[str], is_first_start: bool) -> None:
-        """Debian's /etc/hosts gives a machine's own name the address 127.0.1.1."""
-        addresses = look_up(host)
-        if is_loopback(host) or not addresses or not is_loopback(addresses[0]):
+        own = hidden_loopback(host)
+        if own is None:
             return
         problem = (
-            f"interface={host} means {addresses[0]} on this machine, so other machines can't connect. Set "
+            f"interface={host} means {own} on this machine, so other machines can't connect. Set "
             f"rpc_bind_ip to this machine's address or to 0.0.0.0, or correct {host} in /etc/hosts"
         )
         others = (address for server in servers for address in look_up(_host(server)))

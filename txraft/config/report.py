@@ -7,7 +7,7 @@ import os
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
 from txraft.kv.options import OPTIONS
-from txraft.net.addresses import format_address
+from txraft.net.addresses import format_address, hidden_loopback
 
 _KNOWN = KEYS | OPTIONS
 
@@ -60,6 +60,11 @@ def _understood(config: Config, name: str) -> str:
 
 def warnings(config: Config) -> list[str]:
     """Return a sentence for each setting that works, but probably not as the user wanted."""
-    known = {name: text for name, text in config.texts.items() if name in _KNOWN}
-    doubts = ((name, _KNOWN[name].doubt(name, text)) for name, text in known.items())
-    return [*config.warnings, *(f"{config.places[name]}: {doubt}" for name, doubt in doubts if doubt)]
+    doubts = {name: _KNOWN[name].doubt(name, text) for name, text in config.texts.items() if name in _KNOWN}
+    if "kv_interface" in config.machine_options:
+        host = _understood(config, "kv_interface")
+        if own := hidden_loopback(host):
+            doubts["kv_interface"] = (
+                f"kv_interface={host} means {own} on this machine, so only local clients can connect"
+            )
+    return [*config.warnings, *(f"{config.places[name]}: {doubt}" for name, doubt in doubts.items() if doubt)]

@@ -109,7 +109,8 @@ def _unwrap(text: str, kind: Kind) -> str:
     if kind.is_list and re.search(r";\s*\S", text):
         # Read as a comment, `servers=a; b; c` would make a cluster of one.
         raise ValueError("has a semicolon; write commas between the items, and # before a comment")
-    if not value.replace("\t", " ").replace("\xa0", " ").isprintable():
+    # In a path, a no-break space would name another directory.
+    if not (value if kind is PATH else re.sub("[\t\xa0]", " ", value)).isprintable():
         raise ValueError("has an invisible character, or isn't UTF-8; type it again")
     if not quoted and kind is PATH and _NO_PART_OF_PATH.search(value):
         raise ValueError("is ambiguous; write a space and # before a comment, or put the whole path in quotes")
@@ -262,6 +263,10 @@ def parse_path(text: str) -> str:
     path = os.path.expanduser(_parse_text(text))
     if path.startswith("~"):
         raise ValueError("begins with a home directory that doesn't exist; write the whole path")
+    try:
+        os.fsencode(path)
+    except UnicodeEncodeError:
+        raise ValueError("has a character that this locale lacks; set LANG=C.UTF-8") from None
     return path
 
 

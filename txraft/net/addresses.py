@@ -79,6 +79,15 @@ def look_up(host: str) -> list[str]:
         return []
 
 
+def hidden_loopback(host: str) -> str | None:
+    """
+    Return the loopback address that a host name means here, unless the name says so itself. This can block.
+
+    Debian's /etc/hosts gives a machine's own name the address 127.0.1.1.
+    """
+    return None if is_loopback(host) else next(filter(is_loopback, look_up(host)[:1]), None)
+
+
 def is_ip_address(host: str) -> bool:
     """Return True for an IP address, and False for a host name."""
     try:

@@ -24,6 +24,7 @@ from txraft.admin.problems import NotSaved
 from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config, parse_config
+from txraft.config.sources import FILE_VARIABLE, default_file
 from txraft.core.cluster_id import first_epoch
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
@@ -240,7 +241,7 @@ def restore(options: argparse.Namespace) -> int:
         config = _config(options, find)
         _check_founders(config)
         # Without a raft.conf, the new server gets the state machine of the backup.
-        plugin = find(config.state_machine) if options.config is not None else None
+        plugin = find(config.state_machine) if _is_configured(options) else None
         machine = plugin.build(config.machine_options) if plugin is not None else None
     except ExceptionGroup as problems:
         return _fail("\n".join(str(problem) for problem in problems.exceptions), 2)
@@ -259,6 +260,12 @@ def _fail(problem: str, status: int) -> int:
     return status
 
 
+def _is_configured(options: argparse.Namespace) -> bool:
+    """Return whether `--config` describes the new server, or the variables of a container do."""
+    in_container = options.data_dir is None and any(map(os.environ.get, (FILE_VARIABLE, "TXRAFT_DATA_DIR")))
+    return options.config is not None or in_container
+
+
 def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlugin]) -> Config:
     """
     Return the configuration of the new server. `find` returns the plugin of a state machine.
@@ -266,7 +273,7 @@ def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlug
     :raises ConfigError: there is neither `--config` nor `--data-dir`.
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
     """
-    if options.config is None and options.data_dir is None:
+    if not _is_configured(options) and options.data_dir is None:
         raise ConfigError("no data directory is given; use --config or --data-dir")
     overrides = []
     if options.data_dir is not None:
@@ -275,9 +282,9 @@ def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlug
         overrides.append(f"server_id={options.server_id}")
     if options.cluster_name is not None:
         overrides.append(f"cluster_name={options.cluster_name}")
-    if options.config is None:
+    if not _is_configured(options):
         return parse_config("", "raft.conf", overrides)
-    return load_config(options.config, overrides, lambda wanted: str(find(wanted).name))
+    return load_config(options.config or default_file(), overrides, lambda wanted: str(find(wanted).name))
 
 
 def _check_founders(config: Config) -> None:
