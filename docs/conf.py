@@ -47,6 +47,7 @@ NAVIGATION = {
     "Run a cluster": [
         "operate",
         "monitoring",
+        "replicas",
         "encrypt",
         "users",
         "backup",

@@ -94,6 +94,8 @@ NOT_RUN = {
     "redis-cli -h 10.0.0.1 -p 8877 --tls": "test_encrypted_clients.py uses these files with redis-py",
     "ssh -p 2222": "test_manhole_processes.py logs in by ssh",
     "telnet 127.0.0.1 2323": "test_manhole_processes.py logs in by telnet",
+    "raftctl check": "test_replicas_processes.py",
+    "raftctl rebuild": "needs servers that differ; test_replicas_processes.py",
     "raftctl user": "asks for a password; test_users_process.py",
     "raftctl manhole-password": "asks at a terminal; test_manhole_login.py",
     "python benchmarks/": "takes minutes",

@@ -18,6 +18,7 @@ from zope.interface import implementer
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import WrongVersion
 from txraft.interfaces import (
+    IComparedMachine,
     ILeveledMachine,
     IPreparedRestore,
     IRestoring,
@@ -35,6 +36,7 @@ from txraft.typed.calls import (
     signature_of,
     unwrap,
 )
+from txraft.typed.digest import METHOD, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
 from txraft.typed.machine import Machine, attributes_of
@@ -64,7 +66,7 @@ _tags = Codec(_Tag)
 _heads = Codec(tuple[int, int, int, InForce | None])
 
 
-@implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
+@implementer(IStateMachine, IComparedMachine, ITimedStateMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
 class TypedStateMachine:
     """
     A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls`.
@@ -297,6 +299,18 @@ class TypedStateMachine:
         """Return a type for values of these attributes."""
         types = attributes_of(self._class)
         return msgspec.defstruct(self._class.__name__, [(name, exact(types[name])) for name in names])
+
+    # -- comparing replicas
+
+    @property
+    def digest_method(self) -> str:
+        """See `IComparedMachine`. A later class may have more fields, even before its version is in force."""
+        return f"{METHOD}, version {self._own.version}"
+
+    def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """See `IComparedMachine`."""
+        attributes = self._in_force.schema.attributes if self._in_force else ()
+        return {name: digest_of(getattr(self.machine, name), progress) for name in attributes}
 
     # -- snapshots
 
