@@ -34,6 +34,7 @@ class Server:
     process: subprocess.Popen[bytes]
     encryption: ssl.SSLContext | None = None
     """How clients connect, if the server needs TLS."""
+    metrics_port: int = 0
 
     def connected(self) -> socket.socket:
         """Return a new connection to the port for clients."""
@@ -82,7 +83,12 @@ def free_ports(count: int) -> list[int]:
 
 @contextlib.contextmanager
 def cluster(
-    size: int = 3, settings: str = "", port_key: str = "kv_port", encrypts: bool = False
+    size: int = 3,
+    settings: str = "",
+    port_key: str = "kv_port",
+    encrypts: bool = False,
+    prelude: str = "",
+    has_metrics: bool = False,
 ) -> Iterator[list[Server]]:
     """
     Start a new cluster, with the kv machine unless `settings` name another one.
@@ -90,9 +96,11 @@ def cluster(
     :param settings: more lines for raft.conf.
     :param port_key: the key of the port for clients.
     :param encrypts: whether servers and clients use TLS.
+    :param prelude: Python code that each server runs first.
+    :param has_metrics: whether each server has a `metrics_port`.
     """
-    ports = free_ports(2 * size)
-    client_ports, rpc_ports = ports[:size], ports[size:]
+    ports = free_ports(3 * size)
+    client_ports, rpc_ports, metrics_ports = ports[0::3], ports[1::3], ports[2::3]
     members = ",".join(f"127.0.0.1:{port}" for port in rpc_ports)
     lines = [f"servers={members}", "interface=127.0.0.1", "http_server_port=off", settings]
     servers: list[Server] = []
@@ -101,10 +109,14 @@ def cluster(
         if encrypts:
             write_certificates(str(certs), [f"127.0.0.1:{port}" for port in rpc_ports], ["client"])
         try:
-            for client_port, rpc_port in zip(client_ports, rpc_ports, strict=True):
+            for client_port, rpc_port, metrics_port in zip(client_ports, rpc_ports, metrics_ports, strict=True):
                 own_lines = [f"{port_key}={client_port}", f"rpc_port={rpc_port}", *lines]
                 own_lines += [f"tls_dir={certs / f'127.0.0.1:{rpc_port}'}"] if encrypts else []
-                servers.append(_start(pathlib.Path(name).absolute() / str(client_port), client_port, own_lines))
+                own_lines += [f"metrics_port={metrics_port}"] if has_metrics else []
+                servers.append(
+                    _start(pathlib.Path(name).absolute() / str(client_port), client_port, own_lines, prelude)
+                )
+                servers[-1].metrics_port = metrics_port
                 servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)
             yield servers
         finally:
@@ -114,17 +126,17 @@ def cluster(
                 server.process.wait()
 
 
-def _start(directory: pathlib.Path, client_port: int, lines: list[str]) -> Server:
+def _start(directory: pathlib.Path, client_port: int, lines: list[str], prelude: str) -> Server:
     directory.mkdir()
     (directory / "raft.conf").write_text("\n".join(lines) + "\n")
-    return Server(client_port, directory, launch(directory))
+    return Server(client_port, directory, launch(directory, prelude))
 
 
-def launch(directory: pathlib.Path) -> subprocess.Popen[bytes]:
+def launch(directory: pathlib.Path, prelude: str = "") -> subprocess.Popen[bytes]:
     """Start a server with the raft.conf in `directory`, and with the data there, if any."""
     with open(directory / "output", "ab") as output:
         return subprocess.Popen(
-            [*TWISTD, "-n", "--pidfile=", "raftcore", "--config", "raft.conf"],
+            [*TWISTD[:-1], f"{prelude}\n{TWISTD[-1]}", "-n", "--pidfile=", "raftcore", "--config", "raft.conf"],
             cwd=directory,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT, ROOT / "benchmarks", BANK]))},
             stdout=output,
