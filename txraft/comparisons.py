@@ -255,6 +255,11 @@ class ComparisonTable:
         findings = self._findings
         return findings if findings is not None and findings.current.check.cluster_id == cluster_id else None
 
+    def needs_check(self, cluster_id: str, members: Mapping[str, int]) -> bool:
+        """Return whether the state, the cluster or its members may have changed since the last check."""
+        check = self._findings.current.check if self._findings is not None else None
+        return self.is_stale or (check is not None and (check.cluster_id, check.members) != (cluster_id, members))
+
     def apply(self, at: Point, data: bytes) -> None:
         """Apply an entry of the kind CHECK."""
         entry, findings = decode(data), self._findings

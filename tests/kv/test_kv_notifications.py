@@ -176,6 +176,13 @@ class SubscribingTests(SynchronousTestCase):
         self.assertTrue(pair.subscriber.transport.disconnected or pair.subscriber.transport.disconnecting)
         self.assertFalse(pair.writer.transport.disconnecting)
 
+    def test_a_quarantined_server_disconnects_subscribers_instead_of_telling_them(self) -> None:
+        pair = Subscribed(Server(), "SUBSCRIBE", "__keyspace@0__:a")
+        pair.server.node.replicas.is_quarantined = True
+        pair.writer.ask("SET", "a", "1")
+        self.assertEqual(pair.messages(), b"")
+        self.assertTrue(pair.subscriber.transport.disconnected or pair.subscriber.transport.disconnecting)
+
     def test_expired_keys_have_messages(self) -> None:
         pair = Subscribed(Server(), "SUBSCRIBE", "__keyevent@0__:expired")
         pair.writer.ask("SET", "a", "1", "PX", "50")

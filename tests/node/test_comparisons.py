@@ -123,6 +123,7 @@ def test_a_restored_cluster_begins_without_an_alarm():
     log = Log()
     log.check("a1 b1 c2")
     assert log.table.of("restored") is None
+    assert [log.table.needs_check(cluster_id, log.members) for cluster_id in ("one", "restored")] == [False, True]
     assert log.check("a1", "restored").differing == ()
 
 

@@ -54,9 +54,17 @@ class Notifier:
 
     :param turn: limits how long this keeps the reactor.
     :param clients: the connections, by the ids of their sessions.
+    :param is_quarantined: whether this server's state differs from the others', so that its changes may be wrong.
     """
 
-    def __init__(self, machine: KeyValueMachine, turn: Turn, clients: Mapping[int, Subscriber]) -> None:
+    def __init__(
+        self,
+        machine: KeyValueMachine,
+        turn: Turn,
+        clients: Mapping[int, Subscriber],
+        is_quarantined: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_quarantined = is_quarantined
         self._machine = machine
         self._turn = turn
         self._clients = clients
@@ -112,7 +120,7 @@ class Notifier:
     def _send(self) -> None:
         """Send messages for the changes up to now, as long as this turn lasts."""
         self._is_waiting = False
-        if self._has_skipped or len(self._events) > MAX_EVENTS:
+        if self._has_skipped or self._is_quarantined() or len(self._events) > MAX_EVENTS:
             self._drop_all()
         messages: dict[int, list[Raw]] = {}
         while self._events:

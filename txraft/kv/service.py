@@ -33,7 +33,9 @@ class KeyValueFactory(Factory):
         self._ids = count(1)
         self._protocols: dict[int, KeyValueProtocol] = {}
         self._closed: Deferred[None] | None = None
-        context.notifier = Notifier(context.machine, self._turn, self._protocols)
+        context.notifier = Notifier(
+            context.machine, self._turn, self._protocols, lambda: context.node.replicas.is_quarantined
+        )
         if context.logins is not None:
             context.logins.on_change = self._note_users
 

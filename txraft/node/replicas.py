@@ -206,7 +206,7 @@ class Replicas:
         if findings is None and self.digester.machine is None:
             return
         self._note_quarantine(raft)
-        self._note_staleness(raft, findings, now)
+        self._note_staleness(raft, now)
         if findings is not None:
             self._report_if_due(raft, findings)
             self._log_alarms(raft)
@@ -229,9 +229,8 @@ class Replicas:
             return []
         return [server_id for server_id in findings.sources if server_id in leader.progress]
 
-    def _note_staleness(self, raft: Raft, findings: Findings | None, now: float) -> None:
-        has_new_members = findings is not None and findings.current.check.members != _members(raft)
-        if not self._table.is_stale and not has_new_members:
+    def _note_staleness(self, raft: Raft, now: float) -> None:
+        if not self._table.needs_check(self._node.identity.cluster_id, _members(raft)):
             self._stale_since = None
         elif self._stale_since is None:
             self._stale_since = now

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.internet.defer import Deferred, fail, inlineCallbacks, succeed
+from twisted.internet.defer import Deferred, fail, inlineCallbacks, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
@@ -36,8 +36,6 @@ NOTABLE_STALL_S = 0.1
 
 APPLIED_WITHIN_S = 30.0
 """How long `SnapshotKeeper.hold` waits for an entry that this server lacks, in seconds."""
-
-_BEING_REBUILT = "this server is being rebuilt, and takes no snapshot until then"
 
 _FOLLOWERS_SHARE = 2
 """A follower's limit for its log is this many times a leader's. Mostly the leader's is enough."""
@@ -200,9 +198,7 @@ class SnapshotKeeper:
         if not raft.is_restored:
             # The machine is still empty. It doesn't have the state of `applied_index`.
             return fail(SnapshotRefused("this server has not restored its own state yet"))
-        if self._node.replicas.rebuild_index:
-            return fail(SnapshotRefused(_BEING_REBUILT))
-        return self.taker.take().addCallback(self._taken)
+        return maybeDeferred(self.taker.take).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
         self._node.arm_flush()
@@ -210,7 +206,8 @@ class SnapshotKeeper:
 
     def _describe(self) -> SnapshotMeta:
         if self._node.replicas.rebuild_index:
-            raise SnapshotRefused(_BEING_REBUILT)
+            # It would pass for the snapshot that is to replace this state.
+            raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         return self.describe()
 
     def describe(self) -> SnapshotMeta:

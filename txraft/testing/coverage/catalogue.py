@@ -153,5 +153,6 @@ OUTSIDE = {
     **dict.fromkeys([f"N{number:02}" for number in range(1, 16)], _SOCKETS),
     **dict.fromkeys(["T03", "T04", "T05", "T06", "T07", "T09", "T10", "T12", "T13", "T14", "T15"], _PROCESS),
     **dict.fromkeys(["T16", "T17", "T18"], "users are for clients; the tests called test_*users.py have some"),
+    **dict.fromkeys(["T19", "T20", "T21", "T22"], "simulated states never differ; test_replicas.py makes them"),
 }
 """By row: why the simulation can't test it."""
