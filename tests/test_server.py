@@ -93,3 +93,22 @@ def test_a_stopped_front_end_accepts_nobody() -> None:
     node.raft.leader_id = "a:1"
     reactor.advance(1)
     assert reactor.readers == []
+
+
+class _Listening(Service):
+    def __init__(self, reactor):
+        self.port = tcp.Port(0, Factory(), interface="127.0.0.1", reactor=reactor)
+
+    def privilegedStartService(self):
+        self.port.startListening()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems queue at most 128 connections by default")
+def test_more_than_50_clients_can_connect_while_the_server_is_busy():
+    reactor = MemoryReactor()
+    part, service = FrontEnd("kv_port", reactor, None, unchanged), _Listening(reactor)
+    service.setServiceParent(part)
+    part.privilegedStartService()
+    with service.port.socket as listening, contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(listening.getsockname(), 10)) for _ in range(120)]
+        assert all(client.getpeername() == listening.getsockname() for client in clients)

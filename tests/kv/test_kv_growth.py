@@ -154,7 +154,7 @@ def test_a_few_long_keys_are_searched_in_slices():
 
 def test_the_machine_stops_after_the_command_at_which_it_is_late():
     machine = machine_of()
-    commands = [pack_set(member, b"") for member in MEMBERS[:5]]
+    commands = [pack_set(member, bytes(5000)) for member in MEMBERS[:5]]
     assert machine.apply_until(2, commands, 0, lambda: len(machine) == 2) == [True, True]
     assert (machine.applied_index, len(machine)) == (3, 2)
 
@@ -258,5 +258,5 @@ def test_the_server_lets_this_machine_stop_early_unless_a_subclass_has_its_own_a
         def apply(self, first_index, commands, time_ms):
             return super().apply(first_index, commands, time_ms)
 
-    run = EntryRun(1, 1, EntryKind.COMMAND, 0, [pack_set(b"a", b"")] * 3)
+    run = EntryRun(1, 1, EntryKind.COMMAND, 0, [pack_set(b"a", bytes(5000))] * 3)
     assert [len(State(kind()).apply(run, lambda: True)) for kind in (KeyValueMachine, Own)] == [1, 3]

@@ -339,6 +339,10 @@ _CALLS: dict[bytes, Call] = {
 }
 
 
+_SHORT_BYTES = 4096
+_ABSENT = bytes(bytearray(b"absent"))
+"""Stands for a missing value, and is told from the same text by its identity."""
+
 _GROWING = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_MANY, Op.INCREMENT, Op.APPEND, Op.SET_EXPIRING))
 
 
@@ -506,13 +510,29 @@ class KeyValueMachine(Keyspace):
         """See `ISlicedMachine`."""
         if self._has_looked:
             self._return_to_log(time_ms)
-        appliers = self._appliers
+        appliers, unpack_length = self._appliers, _LENGTH.unpack_from
         results: list[object] = []
         self._batch, self._is_in_entry = (first_index, results), True
         for command in commands:
             try:
                 if self.used_bytes > self.max_bytes > 0:
                     results.append(self._apply_when_full(command))
+                elif (
+                    5 <= (size := len(command)) <= _SHORT_BYTES
+                    and command[0] == 1
+                    and (stop := 5 + unpack_length(command, 1)[0]) <= size
+                    and type(old := self._state.get(key := command[5:stop], _ABSENT)) is bytes
+                    and self.notify is None
+                ):
+                    # Each server applies each SET, so this is `_set` without the calls and without the clock.
+                    self._state[key] = command[stop:]
+                    self.used_bytes += KEY_BYTES + size - 5 if old is _ABSENT else size - stop - len(old)
+                    if self._watched:
+                        self._watched.pop(key, None)
+                    if self._deadlines:
+                        self._deadlines.drop(key)
+                    results.append(True)
+                    continue
                 else:
                     results.append(appliers[command[0]](self, command))
             except WrongType:
@@ -549,19 +569,7 @@ class KeyValueMachine(Keyspace):
             return CORRUPT
 
     def _set(self, command: bytes) -> object:
-        # This is `unpack_keyed` and `put` without the calls, as each server carries out each SET.
-        stop = 5 + _LENGTH.unpack_from(command, 1)[0] if len(command) >= 5 else 0
-        key, value = command[5:stop], command[stop:]
-        old = self._state.get(key)
-        if not 5 <= stop <= len(command) or self.notify is not None or not (old is None or type(old) is bytes):
-            self.put(*unpack_keyed(command), b"set")
-            return True
-        self._state[key] = value
-        self.used_bytes += KEY_BYTES + len(key) + len(value) if old is None else len(value) - len(old)
-        if self._watched:
-            self._watched.pop(key, None)
-        if self._deadlines:
-            self._deadlines.drop(key)
+        self.put(*unpack_keyed(command), b"set")
         return True
 
     def _set_expiring(self, command: bytes) -> object:

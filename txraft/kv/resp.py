@@ -144,7 +144,11 @@ class RequestSplitter:
         bytes that look like a header. In this case, the reader still has unparsed bytes before them.
         """
         start = 0
-        is_odd = b">" in data or data[0] in b"+=(" or _OTHER_STRING.search(data)
+        is_odd = (
+            data[0] in b"+=("
+            or b">" in data
+            or ((b"+" in data or b"=" in data or b"(" in data) and _OTHER_STRING.search(data))
+        )
         for match in (_ANY_HEADER if is_odd else _LIST_HEADER).finditer(data):
             at = match.start()
             if self._feed(data[start:at], requests):

@@ -47,7 +47,7 @@ class TakingSettings:
     """The keys of raft.conf that say when and how to take a snapshot. Sizes are in bytes, times in ms."""
 
     snapshot_log_bytes: int = 64 << 20
-    snapshot_ratio: int = 4
+    snapshot_ratio: int = 1
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
 
