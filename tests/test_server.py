@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import socket
+import sys
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from twisted.application.service import Service
+from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
 from twisted.internet.interfaces import IListeningPort
+from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
+from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
 from txraft.node.settings import NodeSettings

@@ -35,6 +35,7 @@ class LocalNode:
         self.query = machine.query
         self.failure: Exception | None = None
         self.checks: list[Any] = []
+        self.meters = SimpleNamespace()
         self.is_immediate = is_immediate
         self.settings = SimpleNamespace(max_command_bytes=max_command_bytes, stop_timeout=5000)
         self.refusal: Exception | None = None
