@@ -190,6 +190,10 @@ def test_the_environment_replaces_the_file_and_set_replaces_both():
     ]
 
 
+def test_the_secret_of_a_plugin_is_not_shown():
+    assert report.origins(parse("state_machine=acme", TXRAFT_ACME_PASSWORD="x"))[1].startswith("acme_password=... ")
+
+
 def test_a_key_of_the_state_machine_comes_from_the_environment():
     assert parse("kv_port=1", TXRAFT_KV_PORT="2").machine_options == {"kv_port": "2"}
 

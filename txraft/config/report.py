@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
@@ -51,7 +52,8 @@ def origins(config: Config) -> list[str]:
 def _understood(config: Config, name: str) -> str:
     key, text = _KNOWN.get(name), config.texts[name]
     if key is None:
-        return text
+        # A plugin's key may hold a secret, and this line may go to the log of a deployment.
+        return "..." if re.search("passw|secret|token", name.lower()) else text
     value = getattr(config, name) if name in KEYS else key.parse(name, text)
     if key.kind.plausible_ms is not None:
         return f"{value}ms"
