@@ -1,7 +1,8 @@
 """
 A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
 
-A server that fails doesn't end the program. It leaves the program's event loop, signal handlers and logging alone.
+A server that fails doesn't end the program. It leaves the program's event loop and signal handlers alone. It logs to
+Python's `logging`, unless the program has set up Twisted's.
 """
 
 from __future__ import annotations
@@ -10,27 +11,44 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from twisted.application.service import Service
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
+from twisted.internet.threads import blockingCallFromThread
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.client.deferred import DeferredClient
+from txraft import processes
+from txraft.client.deferred import DeferredClient, is_other_thread
+from txraft.client.driver import FORKED
+from txraft.client.threads import HomeLoop
+from txraft.config import embedded
 from txraft.config.plugins import plugin_of
 from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.server import ServerService
-from txraft.tap import make_plan, make_server
+from txraft.server import FrontEnd, ServerService
+from txraft.stdlib_log import forward_log
+from txraft.tap import Plan, make_plan, make_server
 from txraft.typed.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Path = str | os.PathLike[str]
+Served = type[Machine] | IStateMachinePlugin
+
+POLL_S = 0.1
+"""How often a worker looks whether the worker that runs the server has ended."""
+LOCKING_S = 3.0
+"""How long a worker that has bound the ports may take to lock the data directory."""
+
+_log = Logger()
 
 
 class RaftService(Service):
@@ -43,10 +61,11 @@ class RaftService(Service):
 
     It can be started again after a stop, and after a failure.
 
-    :param path: the configuration file. Its key `state_machine` is ignored.
-    :param machine: the class of the state machine, or a plugin.
+    :param path: the configuration file. Without one, leave it out: `RaftService(Bank, data_dir="bank-data")`.
+    :param machine: the class of the state machine, or a plugin. It replaces the key `state_machine`.
     :param reactor: None for the installed one.
     :param user: as which `call` and `watch` log in, with this `password`. Empty: the cluster has no users.
+    :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
     :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
     """
 
@@ -54,14 +73,19 @@ class RaftService(Service):
 
     def __init__(
         self,
-        path: str | os.PathLike[str],
-        machine: type[Machine] | IStateMachinePlugin,
+        path: Path | Served | None = None,
+        machine: Served | None = None,
         reactor: Any = None,
         user: str = "",
         password: str = "",
+        **settings: object,
     ) -> None:
+        if machine is None and not isinstance(path, str | os.PathLike):
+            path, machine = None, path
         # The program may change its directory before the start.
-        self._path = os.path.abspath(path)
+        self._path = None if path is None else os.path.abspath(cast(Path, path))
+        self._overrides = embedded.as_overrides(settings)
+        self._pid = os.getpid()
         self._machine = machine
         self._login = user, password
         self._reactor = reactor
@@ -76,17 +100,28 @@ class RaftService(Service):
 
         :raises CannotStart: the configuration is wrong, a port is in use, or the data can't be used.
         """
+        plan = self._plan()
+        self._start_server(plan)
+        self._start_client(plan)
+        super().startService()
+
+    def _plan(self) -> Plan:
         if self._server is not None or not self._stopped.called:
             raise CannotStart("this server is still running; wait for the Deferred that stopService returns")
-        reactor = self._reactor
-        if reactor is None:
+        if self._reactor is None:
             from twisted.internet import reactor
+
+            self._reactor = reactor
+        self._pid = os.getpid()
+        forward_log()
         try:
             plugin = plugin_of(self._machine, repr(self._machine))
-        except ConfigError as error:
-            raise CannotStart(str(error)) from None
-        plan = make_plan(self._path, plugin=plugin)
-        made = make_server(plan, reactor)
+            return make_plan(self._path, self._overrides, plugin)
+        except (ConfigError, CannotStart) as error:
+            raise CannotStart(str(error).replace("--set ", "the argument ")) from None
+
+    def _start_server(self, plan: Plan) -> None:
+        made = make_server(plan, self._reactor)
         self.node = made.node
         self._server = ServerService(
             made.node, made.parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
@@ -95,34 +130,66 @@ class RaftService(Service):
             self._server.privilegedStartService()
             self._server.startService()
         except CannotStart:
-            self._stop("this server couldn't start")
+            self._why_stopped = "this server couldn't start"
+            self._stop_server()
             raise
-        if isinstance(plugin, TypedPlugin):
+        if self._server is not None:
+            config = plan.config
+            ports = [config.rpc_port, config.http_server_port, config.metrics_port]
+            ports += [config.manhole_port, config.manhole_ssh_port]
+            ports += [port for part in made.parts if isinstance(part, FrontEnd) for port in part.port_numbers()]
+            processes.own(self._server, config, filter(None, ports))
+            self._tell_tools(plan)
+
+    def _tell_tools(self, plan: Plan) -> None:
+        """Let commands such as `raftctl recover` know the settings and the state machine."""
+        config, reference = plan.config, embedded.reference_to(self._machine)
+        try:
+            embedded.write_settings(config, reference)
+        except OSError as error:
+            _log.warn("the settings for raftctl can't be written: {error}", error=str(error))
+        if "state_machine" in config.places and config.state_machine not in (reference, plan.plugin.name) and reference:
+            _log.warn(
+                "{where}: this program runs {reference}, but raftctl takes state_machine={value}; correct that line",
+                where=config.places["state_machine"],
+                reference=reference,
+                value=config.state_machine,
+            )
+
+    def _start_client(self, plan: Plan) -> None:
+        if isinstance(plan.plugin, TypedPlugin):
             address = format_address(plan.config.rpc_bind_ip, plan.config.client_port)
             user, password = self._login
-            tls_dir = plan.config.tls_dir
             self._client = DeferredClient(
-                reactor, plugin.machine, address, tls_dir=tls_dir, user=user, password=password
+                self._reactor, plan.plugin.machine, address, tls_dir=plan.config.tls_dir, user=user, password=password
             )
-        super().startService()
 
     def stopService(self) -> Deferred[Any]:
         """Stop the server. Fires when its ports and files are closed. Calls without a result fail."""
         super().stopService()
+        # A forked child shares the sockets, and would end the connections of its parent.
+        if self._pid != os.getpid():
+            return succeed(None)
         self._stop("this server has stopped")
         return DeferredList([self._stopped])
 
     def _stop(self, why: str) -> None:
         """Stop everything, unless that has already begun."""
-        if self._server is not None:
+        if self._server is not None or self._client is not None:
             self._why_stopped = why
             client, self._client = self._client, None
-            server, self._server = self._server, None
-            # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
-            self._stopped = Deferred()
-            if client is not None:
-                client.close(why)
-            server.stopService().chainDeferred(self._stopped)
+            self._stop_server(lambda: client and client.close(why))
+
+    def _stop_server(self, end_calls: Callable[[], object] = lambda: None) -> None:
+        server, self._server = self._server, None
+        if server is None:
+            end_calls()
+            return
+        # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
+        stopped = self._stopped = Deferred()
+        stopped.addCallback(lambda _: processes.disown(server))
+        end_calls()
+        server.stopService().chainDeferred(stopped)
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
         """
@@ -137,6 +204,20 @@ class RaftService(Service):
         if self._client is None:
             return fail(Stopped(self._why_stopped))
         return self._client.call(method, *args, **kwargs)
+
+    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """
+        Do the same as `call` from another thread than the reactor's. Return the result, or raise the exception.
+
+        :raises RuntimeError: this is the reactor's thread, or another process.
+        """
+        if self._client is None:
+            raise Stopped(self._why_stopped)
+        if self._pid != os.getpid():
+            raise RuntimeError(FORKED)
+        if not is_other_thread(self._reactor):
+            raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
+        return cast(R, blockingCallFromThread(self._reactor, partial(self.call, method, *args, **kwargs)))
 
     def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -154,7 +235,11 @@ class RaftService(Service):
 
 
 def serve(
-    path: str | os.PathLike[str], machine: type[Machine] | IStateMachinePlugin, user: str = "", password: str = ""
+    path: Path | Served | None = None,
+    machine: Served | None = None,
+    user: str = "",
+    password: str = "",
+    **settings: object,
 ) -> AsyncServer:
     """
     Run one server of a cluster in asyncio.
@@ -162,32 +247,77 @@ def serve(
         async with txraft.serve("raft.conf", Bank) as server:
             await server.call(Bank.deposit, "ann", 20)
 
+    Or without a file: `serve(Bank, data_dir="bank-data")`.
+
     The start raises `CannotStart`. See `RaftService`, also for the parameters. A plugin's own ports stay closed; call
     `server.node.propose` instead.
     """
-    return AsyncServer(RaftService(path, machine, user=user, password=password))
+    return AsyncServer(RaftService(path, machine, None, user, password, **settings))
 
 
 class AsyncServer:
     """
-    What `serve` returns. It runs inside of `async with`, on that event loop.
+    What `serve` returns. It runs inside of `async with`, on that event loop. Other threads may call it, too.
+
+    The workers of gunicorn or uvicorn share one server of a typed machine. The first one runs it. The others send it
+    their calls, and one of them runs it when the first has ended.
 
     To wait for a Deferred of `node`, use `await deferred.asFuture(loop)`.
     """
 
     def __init__(self, service: RaftService) -> None:
         self._service = service
+        self._home: HomeLoop | None = None
+        self._standby: asyncio.Task[FatalError | None] | None = None
 
     async def __aenter__(self) -> Self:
-        self._reactor = self._service._reactor = LoopReactor(asyncio.get_running_loop())
+        service = self._service
+        self._home, self._standby = HomeLoop(), None
+        self._reactor = service._reactor = LoopReactor(self._home.loop)
         try:
-            self._service.startService()
+            plan = service._plan()
+            if owner := await self._start_or_join(plan):
+                _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
+                self._standby = asyncio.create_task(self._take_over(plan))
+            service._start_client(plan)
         except BaseException:
             await self.__aexit__()
             raise
         return self
 
+    async def _start_or_join(self, plan: Plan) -> int | None:
+        """Start the server, and return None. Or return the process id of another worker that runs it."""
+        deadline = self._reactor.seconds() + LOCKING_S
+        while True:
+            try:
+                self._service._start_server(plan)
+                return None
+            except CannotStart as error:
+                may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
+                if not (may_join and processes.is_port_in_use(error) and self._reactor.seconds() < deadline):
+                    raise
+            await asyncio.shield(DeferredList([self._service._stopped]).asFuture(asyncio.get_running_loop()))
+            if owner := processes.other_owner(plan.config):
+                return owner
+            await asyncio.sleep(POLL_S)
+
+    async def _take_over(self, plan: Plan) -> FatalError | None:
+        """Run the server when no other worker does. Return why that has failed, or None."""
+        try:
+            while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan):
+                await asyncio.sleep(POLL_S)
+        except CannotStart as error:
+            _log.critical("this worker can't take over the server: {error}", error=str(error))
+            self._service._stop(f"this server couldn't start: {error}")
+            return FatalError(str(error))
+        self._standby = None
+        return None
+
     async def __aexit__(self, *_: object) -> None:
+        if self._home is None or self._home.is_forked:
+            return
+        if self._standby is not None:
+            self._standby.cancel()
         try:
             await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
         finally:
@@ -195,12 +325,26 @@ class AsyncServer:
 
     @property
     def node(self) -> RaftNode:
-        """The server itself. Its `failure` says why it has failed, and is None if it hasn't."""
+        """
+        The server itself. Its `failure` says why it has failed, and is None if it hasn't.
+
+        :raises Stopped: another worker runs the server.
+        """
+        if self._standby is not None:
+            raise Stopped("another worker of this program runs the server; use `call` or `watch`")
         return self._service.node
 
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
-        return await _result_of(self._service.call(method, *args, **kwargs))
+        return await self._at_home().run(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+
+    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """
+        Do the same as `call` from another thread, such as that of a `def` endpoint, and wait for the result.
+
+        :raises RuntimeError: this is the thread of the server's event loop, or another process.
+        """
+        return self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
 
     async def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -212,22 +356,32 @@ class AsyncServer:
         """
         results = self._service.watch(method, *args, **kwargs)
         while True:
-            yield await _result_of(Deferred.fromCoroutine(_next_of(results)))
+            yield await self._at_home().run(_outcome_of, lambda: Deferred.fromCoroutine(_next_of(results)))
 
     async def when_failed(self) -> FatalError:
         """Wait until this server fails, and return the reason. It doesn't fail when you stop it."""
-        return await _result_of(self.node.when_failed())
+        return await self._at_home().run(self._failure)
+
+    async def _failure(self) -> FatalError:
+        if self._standby is not None and (failure := await asyncio.shield(self._standby)):
+            return failure
+        return await _outcome_of(self.node.when_failed)
+
+    def _at_home(self) -> HomeLoop:
+        if self._home is None:
+            raise Stopped(self._service._why_stopped)
+        return self._home
 
 
 async def _next_of(results: AsyncGenerator[R, None]) -> R:
     return await anext(results)
 
 
-async def _result_of(deferred: Deferred[R]) -> R:
-    """Wait for a Deferred. If the task is cancelled, so is the Deferred."""
+async def _outcome_of(begin: Callable[[], Deferred[R]]) -> R:
+    """Wait for the Deferred that `begin` returns. If the task is cancelled, so is the Deferred."""
     # In a tuple, because a future refuses some exceptions, such as StopIteration.
     outcome: Any
-    [outcome] = await deferred.addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
+    [outcome] = await begin().addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
     if isinstance(outcome, Failure):
         outcome.raiseException()
     return cast(R, outcome)

@@ -257,6 +257,11 @@ class FrontEnd(Part):
                 port.stopListening()
             raise
 
+    def port_numbers(self) -> list[int]:
+        """Return the TCP ports that the service has opened."""
+        addresses: list[Any] = [port.getHost() for port in self._ports]
+        return [address.port for address in addresses if hasattr(address, "port")]
+
     def _listening(self) -> set[Any]:
         return {reader for reader in self._reactor.getReaders() if IListeningPort.providedBy(reader)}
 

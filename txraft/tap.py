@@ -34,7 +34,8 @@ from txraft.admin.http.service import AdminService, host_names, metrics_service
 from txraft.admin.operations import Operations
 from txraft.admin.private_files import read_private
 from txraft.config import report
-from txraft.config.disk import make_store
+from txraft.config.disk import make_store, require_own_data
+from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
 from txraft.config.plugins import command_from_text, find_state_machine, id_of, installed_state_machines
 from txraft.config.reading import NotInDns, check_client_port, load_config
@@ -81,6 +82,10 @@ class Plan:
     config: Config
     plugin: IStateMachinePlugin
 
+    def warnings(self) -> list[str]:
+        """Return sentences about likely mistakes in both."""
+        return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, TypedPlugin) else ())]
+
 
 class Options(usage.Options):
     """The options of `twistd raftcore`. An invalid configuration ends the process, with one line for each error."""
@@ -121,6 +126,7 @@ class Options(usage.Options):
                 print(f"{plugin.name:16} {plugin.description}")
             sys.exit(0)
         self["config"] = self["config"] or default_file()
+        self.overrides += machine_overrides(self["config"], self.overrides)
         try:
             self.plan = self._make_plan(0 if self["check-config"] else DNS_WAIT_S)
         except CannotStart as error:
@@ -181,7 +187,11 @@ def check(plan: Plan) -> list[str]:
     from twisted.internet import reactor
 
     config, server = plan.config, _make_or_exit(plan, reactor)
-    warnings = [f"warning: {sentence}" for sentence in (*report.warnings(config), *server.warnings())]
+    try:
+        require_own_data(config, plan.plugin.name)
+    except ConfigError as error:
+        raise SystemExit(str(error)) from None
+    warnings = [f"warning: {sentence}" for sentence in (*plan.warnings(), *server.warnings())]
     return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings]
 
 
@@ -272,7 +282,7 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         (front_end, front_end_key),
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
-        (Greeting(report.summary(config, plugin.name), lambda: [*report.warnings(config), *warnings()]), "data_dir"),
+        (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *warnings()]), "data_dir"),
         (Greeting(report.ports(config, getattr(front_end, "listens_on", None)), tuple), "data_dir"),
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))

@@ -25,6 +25,7 @@ from twisted.internet.defer import Deferred
 import txraft
 from txraft import Machine, query
 from txraft import command as machine_command
+from txraft.client import AsyncClient
 from txraft.embedding import LoopReactor, RaftService
 from txraft.errors import CannotStart, OutcomeUnknown, Stopped, StorageError, Unavailable
 
@@ -247,6 +248,51 @@ def test_a_server_starts_again_although_the_program_has_forked(tmp_path: pathlib
     asyncio.run(main())
 
 
+def test_other_threads_can_call_and_watch(tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+    address = "127.0.0.1:{}".format(*re.findall(r"client_port=(\d+)", path.read_text()))
+
+    async def first(results: Any) -> int:
+        return int(await anext(results))
+
+    async def main() -> Any:
+        async with txraft.serve(path, Bank) as server, AsyncClient(Bank, address) as client:
+            assert await asyncio.to_thread(server.call_blocking, Bank.deposit, "ann", 1) == 1
+            for balance, each in enumerate((server, client), 2):
+                assert await asyncio.to_thread(asyncio.run, each.call(Bank.deposit, "ann", 1)) == balance
+                assert await asyncio.to_thread(asyncio.run, first(each.watch(Bank.balance, "ann"))) == balance
+            with pytest.raises(RuntimeError, match="would block the event loop for ever"):
+                server.call_blocking(Bank.deposit, "ann", 1)
+        return server
+
+    with pytest.raises(Stopped, match="has ended"):
+        asyncio.run(main()).call_blocking(Bank.balance, "ann")
+
+
+THREADS = """
+from bank import Bank
+from twisted.internet.task import react
+from twisted.internet.threads import deferToThread
+from txraft import RaftService
+
+async def main(reactor):
+    server = RaftService("raft.conf", Bank)
+    server.startService()
+    print(await deferToThread(server.call_blocking, Bank.deposit, "ann", 20))
+    print(await deferToThread(server.call, Bank.deposit, "ann", 1).addErrback(lambda failure: repr(failure.value)))
+    await server.stopService()
+
+react(main)
+"""
+
+
+def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+    prepare(path.parent)
+    ended = run([sys.executable, "-c", THREADS], path.parent)
+    assert re.match(r"20\nRuntimeError.*only the reactor's thread may call this", ended.stdout), ended.stderr
+
+
 def start_error(path: pathlib.Path, machine: Any = Bank) -> str:
     async def start() -> None:
         async with txraft.serve(path, machine):
@@ -261,7 +307,7 @@ def test_errors_at_the_start_say_what_is_wrong(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     text = path.read_text()
     missing = tmp_path / "raft.conf"
-    assert start_error(missing) == f"{missing}: can't read this file: No such file or directory"
+    assert start_error(missing).startswith(f"{missing}: can't read this file: No such file or directory")
     path.write_text(f"{text}client_prt=1\n")
     assert start_error(path) == f"{path}:5: unknown key client_prt; did you mean client_port?"
     path.write_text(text)
@@ -291,7 +337,7 @@ def test_importing_txraft_imports_neither_twisted_nor_asyncio(tmp_path: pathlib.
 
 # -- the examples in docs/embed.md
 
-ASYNCIO, FASTAPI, TAC, REACT, LOGGING = blocks("python", "embed.md")
+ASYNCIO, WITHOUT_FILE, FASTAPI, TAC, REACT = blocks("python", "embed.md")
 
 
 def prepare(directory: pathlib.Path) -> None:
@@ -301,9 +347,66 @@ def prepare(directory: pathlib.Path) -> None:
 def test_the_short_programs_pay(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
-    for program, balance in ((ASYNCIO, "20\n"), (LOGGING + REACT, "40\n")):
+    for program, balance in ((ASYNCIO, "20\n"), (REACT, "40\n")):
         ended = run([sys.executable, "-c", program], path.parent)
         assert (ended.returncode, ended.stdout) == (0, balance), ended.stderr
+
+
+def test_the_tools_work_with_a_server_that_has_no_file(shell: Shell, tmp_path: pathlib.Path) -> None:
+    prepare(tmp_path)
+    ports = "rpc_port={}, client_port={}, http_server_port=None, ".format(*free_ports(2))
+    program = ASYNCIO.replace(
+        'txraft.serve("raft.conf", Bank)', WITHOUT_FILE.strip().replace("Bank, ", f"Bank, {ports}")
+    )
+    assert run([sys.executable, "-c", program], tmp_path).stdout == "20\n"
+    checked = run(shell("twistd raftcore --config bank-data/embedded.conf --check-config"), tmp_path)
+    assert re.match(rf"ok: .*state machine bank, data in {tmp_path}/bank-data\n", checked.stdout), checked.stderr
+
+
+def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+    prepare(path.parent)
+    assert run([sys.executable, "-c", ASYNCIO], path.parent).stdout == "20\n"
+    check = shell("twistd raftcore --config raft.conf --check-config")
+    assert "state machine bank" in run(check, path.parent).stdout
+    # As release 0.2 has left it.
+    (path.parent / "raft-data" / "embedded.conf").unlink()
+    refused = run(check, path.parent)
+    assert (refused.returncode, refused.stdout) == (1, "")
+    assert "data of the state machine 'bank', but the configuration says 'kv'" in refused.stderr
+
+
+def test_a_wrong_argument_is_named() -> None:
+    with pytest.raises(CannotStart, match=r"the argument client_prt: unknown key client_prt; did you mean client_port"):
+        asyncio.run(txraft.serve(Bank, client_prt=1).__aenter__())
+
+
+LOGGED = """
+import asyncio, sys, time, txraft
+from twisted.logger import globalLogBeginner, textFileLogObserver
+
+class Clock(txraft.Machine):
+    @txraft.command
+    def read(self) -> float:
+        return time.time()
+
+async def main():
+    async with txraft.serve("raft.conf", Clock):
+        pass
+
+if sys.argv[1:]:
+    globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
+asyncio.run(main())
+"""
+
+
+def test_warnings_go_to_the_logging_of_python_unless_that_of_twisted_is_set_up(tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+    (path.parent / "clock.py").write_text(LOGGED)
+    warning = "clock.py:8: Clock.read uses time.time, which differs between servers; use self.now"
+    plain, twisted = (run([sys.executable, "clock.py", *more], path.parent) for more in ((), ("twisted",)))
+    assert (plain.stdout, plain.stderr.count(warning)) == ("", 1)
+    assert (twisted.stdout.count(warning), twisted.stderr) == (1, "")
 
 
 def test_twistd_runs_the_service_and_reports_that_it_can_not_start(shell: Shell, tmp_path: pathlib.Path) -> None:

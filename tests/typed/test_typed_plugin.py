@@ -8,6 +8,7 @@ import decimal
 import enum
 import os
 import random
+import re
 import subprocess
 import sys
 import time
@@ -354,3 +355,55 @@ def test_local_names_and_marked_lines_are_allowed() -> None:
 def test_the_simulation_refuses_it_too() -> None:
     with pytest.raises(ConfigError, match="which differs between servers"):
         find_simulated(f"{__name__}:Worldly", {})
+
+
+COUNT = 0
+
+
+def stamp() -> float:
+    return time.time()
+
+
+@dataclasses.dataclass
+class Ticket:
+    key: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
+    made: datetime.datetime = dataclasses.field(default_factory=clock.now)
+    notes: list[str] = dataclasses.field(default_factory=list)
+    done = False
+    tags = []
+    LIMIT = 5
+
+    def __post_init__(self) -> None:
+        self.home = os.environ.get("HOME")
+
+
+class Desk(Machine):
+    tickets: list[Ticket]
+    names: set[str]
+
+    @command
+    def open(self) -> float:
+        global COUNT
+        COUNT += 1
+        self.tickets.append(Ticket())
+        for name in self.names:
+            self.tickets[-1].notes.append(name)
+        for name in sorted(self.names):
+            self.names.discard(name)
+        return stamp() + time.monotonic()
+
+
+def test_a_server_warns_of_each_likely_mistake_and_starts() -> None:
+    plugin = TypedPlugin(Desk)
+    assert [re.sub(r"^test_typed_plugin.py:\d+: |,? which.*|: .*", "", each) for each in plugin.doubts()] == [
+        "Desk.open uses time.monotonic",
+        "Ticket.__post_init__ uses os.environ.get",
+        "stamp uses time.time",
+        "Desk.open changes COUNT",
+        "Desk.open uses the order of the set self.names",
+        "Ticket.done has no type, so it is no field",
+        "Ticket.tags has no type, so it is no field",
+        "the default of Ticket.key is uuid.uuid4",
+        "the default of Ticket.made is datetime.datetime.now",
+    ]
+    assert TypedPlugin(Careful).doubts() == TypedPlugin(Everything).doubts() == []

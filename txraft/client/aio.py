@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from txraft.client.driver import Driver, Link, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
+from txraft.client.threads import HomeLoop
 from txraft.net.client_tls import make_context
 
 M = TypeVar("M")
@@ -25,7 +26,8 @@ class AsyncClient(Generic[M]):
         async with AsyncClient(Bank, "10.0.0.1:29921,10.0.0.2:29921") as client:
             await client.call(Bank.deposit, "ann", 20)
 
-    Any number of calls may be under way at the same time. They may be carried out in any order.
+    Any number of calls may be under way at the same time. They may be carried out in any order. Other threads may
+    call, too, with event loops of their own.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
@@ -49,8 +51,8 @@ class AsyncClient(Generic[M]):
         self._attempts: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> AsyncClient[M]:
-        # Kept, because to ask for it takes as long as much of a call.
-        self._loop = loop = asyncio.get_running_loop()
+        self._home = HomeLoop()
+        self._loop = loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
         return self
@@ -93,6 +95,8 @@ class AsyncClient(Generic[M]):
 
     async def _outcome(self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None) -> bytes | Exception:
         assert self._driver is not None, "use the client in `async with`"
+        if asyncio.get_running_loop() is not self._loop:
+            return await self._home.run(self._outcome, method, args, kwargs, seen)
         outcomes: asyncio.Future[bytes | Exception] = self._loop.create_future()
         call_id = self._driver.call(method, args, kwargs, partial(_end, outcomes), seen)
         try:

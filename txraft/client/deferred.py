@@ -11,6 +11,7 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
+from twisted.python.threadable import isInIOThread
 
 from txraft.client.driver import Driver, Link, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
@@ -77,6 +78,11 @@ class DeferredClient(Generic[M]):
             yield cast(R, result)
 
     def _outcome(self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None) -> Deferred[bytes | Exception]:
+        if is_other_thread(self._reactor):
+            raise RuntimeError(
+                "only the reactor's thread may call this; in other threads, use call_blocking of the server, "
+                "twisted.internet.threads.blockingCallFromThread, or txraft.client.connect"
+            )
         outcomes: Deferred[bytes | Exception] = Deferred(lambda _: self._driver.give_up(call_id))
         call_id = self._driver.call(method, args, kwargs, outcomes.callback, seen)
         return outcomes
@@ -90,6 +96,11 @@ class DeferredClient(Generic[M]):
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel
         attempt.addErrback(lambda failure: link.lost(why_not_connected(failure.value)))
+
+
+def is_other_thread(reactor: Any) -> bool:
+    """Return whether the reactor is known to run in another thread."""
+    return bool(getattr(reactor, "_registerAsIOThread", False) and reactor.running and not isInIOThread())
 
 
 def _unchanged(endpoint: IStreamClientEndpoint) -> IStreamClientEndpoint:

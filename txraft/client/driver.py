@@ -13,6 +13,8 @@ from txraft.client.wire import digest
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
 from txraft.typed.narrowing import narrow
 
+FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
+
 OnOutcome = Callable[[bytes | Exception], None]
 
 GROUP_CALLS = 128
@@ -109,9 +111,7 @@ class Driver:
         """
         if self._pid != os.getpid():
             # Both would use one event loop, one connection and one session.
-            raise RuntimeError(
-                "this client or server belongs to the process that this one was forked from; make a client here"
-            )
+            raise RuntimeError(FORKED)
         if getattr(self._machine, getattr(method, "__name__", ""), None) is not method:
             raise TypeError(
                 f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "

@@ -6,8 +6,12 @@ import secrets
 import time
 
 from txraft.config.keys import Config
-from txraft.storage.files import FileSystem
+from txraft.core.machine_id import is_other_machine, machine_name
+from txraft.errors import ConfigError, StorageError
+from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.state_file import StateFile
+from txraft.storage.stopped import ReadOnlyFiles
 from txraft.storage.store import LogStore
 from txraft.storage.writer import IWriter
 
@@ -34,3 +38,22 @@ def make_store(config: Config, writer: IWriter, snapshot_writer: IWriter, machin
         snapshots=SnapshotStore(files, config.snapshot_dir, config.snapshot_keep, config.fsync, snapshot_writer),
         machine=machine,
     )
+
+
+def require_own_data(config: Config, machine: str) -> None:
+    """
+    Check that a server with this state machine could use the data. This changes nothing, and the server may be running.
+
+    :raises ConfigError: the data is of another state machine.
+    """
+    files = ReadOnlyFiles()
+    try:
+        found = StateFile(files, Syncs(files, enabled=False), config.core_map_file).look()
+    except StorageError:
+        return  # Such as for another user than the server's. `raftctl verify` checks the data.
+    if found is not None and is_other_machine(found[0].machine, machine):
+        raise ConfigError(
+            f"{config.data_dir} has data of the state machine {machine_name(found[0].machine)!r}, but the "
+            f"configuration says {machine!r}. Set state_machine=module:Class, or give this server another data_dir",
+            config.places.get("state_machine", config.file),
+        )

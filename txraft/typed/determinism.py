@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import dataclasses
 import datetime
 import functools
 import hashlib
@@ -12,12 +13,13 @@ import os.path
 import re
 import textwrap
 import types
-from collections.abc import Iterator
+import typing
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
 from txraft.typed.calls import is_command
-from txraft.typed.machine import Machine
+from txraft.typed.machine import Machine, attributes_of
 
 ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",
@@ -50,6 +52,7 @@ CHANGING_ALONE = {
 """Methods of containers that change them. The others count only if their result isn't used."""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
+_DATA = (*CONSTANTS, list, dict, set)
 
 
 def require_deterministic(machine: type[Machine]) -> None:
@@ -59,21 +62,105 @@ def require_deterministic(machine: type[Machine]) -> None:
     :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
         changes the state. Only one server carries it out, so its state would differ from the others'.
     """
+    for mistake in _mistakes(machine):
+        raise mistake
+
+
+def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
+    """
+    Return a warning for each line that `require_deterministic` refuses, and for further likely mistakes.
+
+    A server only warns, because the class may already have data.
+
+    :param classes: those in the machine's annotations.
+    """
+    finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
+    changing = _changing(machine)
+    helpers = [*_helpers([*changing, *filter(inspect.isfunction, finishers)])]
+    found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
+    found += [doubt for function in helpers for doubt in _unordered_or_global(function, machine)]
+    found += [doubt for kind in classes if dataclasses.is_dataclass(kind) for doubt in _odd_fields(kind, helpers)]
+    return [*dict.fromkeys(map(str, found))]
+
+
+def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
     for function in _queries(machine):
         for line, changed in _changes(function):
-            place = f"{os.path.basename(function.__code__.co_filename)}:{line}"
-            raise ConfigError(
-                f"{function.__qualname__} is a @query, but changes {changed} on the server that it asks; use @command",
-                place,
-            )
-    for function in _changing(machine):
+            why = f"is a @query, but changes {changed} on the server that it asks; use @command"
+            yield _at(function, line, why)
+    yield from _outside_world(_changing(machine))
+
+
+def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigError]:
+    for function in functions:
+        lines = set()
         for line, name in _names(function):
-            for pattern, advice in ADVICE.items():
-                if re.match(pattern, name):
-                    place = f"{os.path.basename(function.__code__.co_filename)}:{line}"
-                    raise ConfigError(
-                        f"{function.__qualname__} uses {name}, which differs between servers; {advice}", place
-                    )
+            # `os.environ.get` also contains `os.environ`.
+            if line not in lines and (advice := _advice(name)):
+                lines.add(line)
+                yield _at(function, line, f"uses {name}, which differs between servers; {advice}")
+
+
+def _advice(name: str) -> str:
+    return next((advice for pattern, advice in ADVICE.items() if re.match(pattern, name)), "")
+
+
+def _at(function: types.FunctionType, line: int, why: str) -> ConfigError:
+    return ConfigError(f"{function.__qualname__} {why}", f"{os.path.basename(function.__code__.co_filename)}:{line}")
+
+
+def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType]:
+    """Yield these functions, and those of their modules that they use."""
+    for function in functions:
+        yield function
+        for name in sorted(_global_names(function.__code__)):
+            value = function.__globals__.get(name)
+            if inspect.isfunction(value) and value.__module__ == function.__module__ and value not in functions:
+                functions.append(value)
+
+
+def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
+    """Find a `for` over a set of the state, `pop` of one, and `global`."""
+    types_ = attributes_of(machine)
+    sets = {f"self.{name}" for name, kind in types_.items() if (typing.get_origin(kind) or kind) in (set, frozenset)}
+    lines, tree, above = _parse(function)
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.stmt | ast.expr) or ALLOWED in lines[node.lineno - 1]:
+            continue
+        match node:
+            case ast.Global(names):
+                yield _at(function, above + node.lineno, f"changes {names[0]}, which a restart forgets; use self")
+            case (
+                ast.For(iter=used)
+                | ast.Call(func=ast.Attribute(used, "pop"))
+                | ast.Call(func=ast.Name("list" | "tuple" | "iter"), args=[used])
+            ) if ast.unparse(used) in sets:
+                why = f"uses the order of the set {ast.unparse(used)}, which differs between servers; use sorted"
+                yield _at(function, above + node.lineno, why)
+
+
+def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator[ConfigError]:
+    """Find what looks like a field of a dataclass and isn't, and defaults that differ between servers."""
+    declared = {name for each in kind.__mro__ for name in inspect.get_annotations(each)}
+    for name, value in vars(kind).items():
+        if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
+            why = "all objects share it, and a restart forgets it" if value.__hash__ is None else "calls leave it out"
+            yield ConfigError(
+                f"{kind.__name__}.{name} has no type, so it is no field: {why}; "
+                f"write `{name}: {type(value).__name__}`, or `{name}: ClassVar` for a constant"
+            )
+    # If only clients make the objects, all servers get the same values.
+    if any(kind.__name__ in _global_names(function.__code__) for function in functions):
+        for field in dataclasses.fields(kind):
+            factory: Any = field.default_factory
+            owner = getattr(factory, "__self__", None)
+            name = f"{_full_name(owner)}.{factory.__name__}" if isinstance(owner, type) else _full_name(factory)
+            if advice := _advice(name):
+                yield ConfigError(
+                    f"the default of {kind.__name__}.{field.name} is {name}, which differs between servers; {advice}"
+                )
+            elif inspect.isfunction(factory):
+                yield from _outside_world([factory])
 
 
 @functools.cache
@@ -170,7 +257,11 @@ def _parse(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
         return [], ast.Module([], []), 0
     # One more line above, so that an indented method can be parsed.
     lines.insert(0, "if True:\n" if lines[0][0].isspace() else "\n")
-    return lines, ast.parse("".join(lines)), first - 2
+    try:
+        return lines, ast.parse("".join(lines)), first - 2
+    except SyntaxError:
+        # Such as a lambda in the middle of a statement.
+        return [], ast.Module([], []), 0
 
 
 def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:

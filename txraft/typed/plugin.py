@@ -12,10 +12,12 @@ from zope.interface import implementer
 from txraft.errors import ConfigError, MachineError
 from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin
 from txraft.typed.calls import is_command
+from txraft.typed.determinism import doubts
 from txraft.typed.invented import invent_call
 from txraft.typed.machine import Machine
+from txraft.typed.records import classes_in
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions import methods_of
+from txraft.typed.versions import methods_of, types_of
 
 
 @implementer(IStateMachinePlugin, ISimulatedPlugin)
@@ -45,6 +47,10 @@ class TypedPlugin:
         if options:
             raise ConfigError(f"{min(options)} is unknown: the state machine {self.name} has no settings")
         return TypedStateMachine(self.machine)
+
+    def doubts(self) -> list[str]:
+        """Return a warning for each likely mistake in the class."""
+        return doubts(self.machine, classes_in(types_of(self.machine)))
 
     def service(self, node: object, machine: IStateMachine, options: dict[str, str]) -> object:
         """Return None: the server opens `client_port` for every typed machine."""

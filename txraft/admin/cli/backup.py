@@ -249,7 +249,7 @@ def restore(options: argparse.Namespace) -> int:
         return _fail(str(error), 2)
     try:
         machine_id = id_of(plugin) if plugin is not None else ""
-        print(restore_backup(options.file, config, FileSystem(), machine_id, machine))
+        print(restore_backup(options.file, config, FileSystem(), machine_id, machine, "state_machine" in config.places))
     except StorageError as error:
         return _fail("\n".join([str(error), *getattr(error, "__notes__", ())]), 1)
     return 0
@@ -303,13 +303,19 @@ def _check_founders(config: Config) -> None:
 
 
 def restore_backup(
-    path: str, config: Config, files: IFileSystem, machine: str = "", blank_machine: IStateMachine | None = None
+    path: str,
+    config: Config,
+    files: IFileSystem,
+    machine: str = "",
+    blank_machine: IStateMachine | None = None,
+    is_named: bool = True,
 ) -> str:
     """
     Create the data directory that `config` names from the backup at `path`. Return a sentence for the user.
 
     :param machine: the id of the new server's state machine; empty for that of the backup.
     :param blank_machine: a new machine of that kind, to find out whether it can read the backup. None: don't ask.
+    :param is_named: whether raft.conf names the state machine. That of an embedded server needn't.
     :raises StorageError: no server could start from the backup, or it is of another state machine, or the directory
         can't be created. No server starts from the rest.
     """
@@ -317,6 +323,8 @@ def restore_backup(
     restoration = Restoration(files, paths, config.log_segment_bytes)
     restoration.refuse_existing()
     saved = _verified(path)
+    if is_other_machine(saved.machine, machine) and not is_named:
+        machine, blank_machine = "", None
     if is_other_machine(saved.machine, machine):
         raise StorageError(
             f"{path}: this is a backup of the state machine {machine_name(saved.machine)!r}, but raft.conf says "

@@ -1,0 +1,87 @@
+"""
+The settings of an embedded server, for the tools.
+
+A program names its state machine in code, and may pass all its settings as arguments. So at each start, an embedded
+server writes what it runs with to `embedded.conf` in its data directory. That is a valid file for `--config`, and it
+names the state machine for a raft.conf that doesn't.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+
+from txraft.config.keys import KEYS, Config
+from txraft.config.reading import load_config
+from txraft.config.sources import from_file
+from txraft.config.values import PATH
+
+FILE = "embedded.conf"
+
+
+def as_overrides(settings: Mapping[str, object]) -> list[str]:
+    """Return keyword arguments as `key=value`. None removes a key, or turns a port off."""
+    return [f"{name}={_text(name, value)}" for name, value in settings.items()]
+
+
+def _text(name: str, value: object) -> str:
+    if value is None or value is False:
+        return "off" if name.endswith("_port") else "" if value is None else "no"
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
+    return "yes" if value is True else str(value)
+
+
+def reference_to(machine: object) -> str:
+    """Return the value of `state_machine` for a class or a plugin. Empty if no tool could import it."""
+    module = machine.__module__
+    # To import a script may run the whole program.
+    if module in ("__main__", "__mp_main__") or module not in sys.modules:
+        return ""
+    return next((f"{module}:{name}" for name, value in vars(sys.modules[module]).items() if value is machine), "")
+
+
+def write_settings(config: Config, reference: str) -> None:
+    """
+    Write `FILE`, unless it is up to date.
+
+    :param reference: see `reference_to`.
+    :raises OSError: it can't be written.
+    """
+    path = os.path.join(config.data_dir, FILE)
+    text = "".join(f"{line}\n" for line in _lines(config, reference))
+    if _read(path) != text:
+        with open(f"{path}.tmp", "w", encoding="utf-8") as file:
+            file.write(text)
+        os.replace(f"{path}.tmp", path)
+
+
+def _lines(config: Config, reference: str) -> Iterator[str]:
+    yield "# The embedded server writes this file at each start, for `raftctl --config`. Changes have no effect."
+    texts = {"data_dir": "", "servers": ",".join(config.founders), **config.texts, "state_machine": reference}
+    for name, text in texts.items():
+        is_path = name in KEYS and KEYS[name].kind is PATH and getattr(config, name) is not None
+        if is_path:
+            yield f'{name}="{getattr(config, name)}"'
+        elif text:
+            yield f"{name}={text}"
+
+
+def machine_overrides(path: str | None, overrides: Sequence[str] = ()) -> list[str]:
+    """Return `state_machine=...` of the embedded server that uses a configuration, unless that names a machine."""
+    try:
+        config = load_config(path, overrides, lambda wanted: None)
+    except ExceptionGroup:
+        return []  # The caller reads it again, and reports the problems.
+    written = (
+        [] if "state_machine" in config.places else from_file(_read(os.path.join(config.data_dir, FILE)), FILE, [])
+    )
+    return [f"{each.name}={each.value}" for each in written if each.name == "state_machine"]
+
+
+def _read(path: str) -> str:
+    with contextlib.suppress(OSError, UnicodeError), open(path, encoding="utf-8") as file:
+        return file.read()
+    return ""

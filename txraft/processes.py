@@ -1,0 +1,106 @@
+"""
+An embedded server among the other processes of its program: forked children, and the other workers of a web server.
+
+One process owns the ports and the data directory. Its children must not keep them after it has died. Another worker
+may wait for them.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import errno
+import multiprocessing
+import os
+import socket
+import stat
+from collections.abc import Iterable
+
+from twisted.internet.error import CannotListenError
+
+from txraft.config.keys import Config
+
+_owned: dict[object, tuple[frozenset[int], os.stat_result]] = {}
+"""The ports and the lock file of each running server."""
+
+
+def own(server: object, config: Config, ports: Iterable[int]) -> None:
+    """Keep the ports and the lock of a server that has started from the children that this process forks."""
+    _owned[server] = frozenset(ports), os.stat(_lock_file(config))
+
+
+def disown(server: object) -> None:
+    """The server has closed its ports and files."""
+    _owned.pop(server, None)
+
+
+def _release_in_child() -> None:
+    """Replace these sockets and files by /dev/null. Their numbers stay in use, since objects still have them."""
+    if not _owned:
+        return
+    ports = {port for each, _ in _owned.values() for port in each}
+    locks = [lock for _, lock in _owned.values()]
+    _owned.clear()
+    null, timeout = os.open(os.devnull, os.O_RDWR), socket.getdefaulttimeout()
+    # Otherwise, to look at a socket would make it non-blocking, also for the parent.
+    socket.setdefaulttimeout(None)
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with contextlib.suppress(OSError):
+            found = os.fstat(descriptor)
+            is_ours = stat.S_ISSOCK(found.st_mode) and _port_of(descriptor) in ports
+            if is_ours or any(os.path.samestat(found, lock) for lock in locks):
+                os.dup2(null, descriptor, inheritable=False)
+    socket.setdefaulttimeout(timeout)
+    os.close(null)
+
+
+def _port_of(descriptor: int) -> int | None:
+    # Not `socket.socket`, which gevent replaces.
+    borrowed = _socket.socket(fileno=descriptor)
+    try:
+        is_tcp = borrowed.family in (socket.AF_INET, socket.AF_INET6) and borrowed.type == socket.SOCK_STREAM
+        return borrowed.getsockname()[1] if is_tcp else None
+    finally:
+        borrowed.detach()
+
+
+os.register_at_fork(after_in_child=_release_in_child)
+
+
+def is_worker() -> bool:
+    """Return whether a master has started this process, and may start others with the same code, as gunicorn does."""
+    return os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn") or multiprocessing.parent_process() is not None
+
+
+def is_port_in_use(error: BaseException | None) -> bool:
+    """Return whether a start has failed because something listens on one of the ports."""
+    while error is not None and not isinstance(error, CannotListenError):
+        error = error.__cause__
+    return error is not None and getattr(error.socketError, "errno", 0) == errno.EADDRINUSE
+
+
+def other_owner(config: Config) -> int | None:
+    """Return the id of the process that has locked the data directory last, if that is another one and still runs."""
+    try:
+        with open(_lock_file(config), "rb") as file:
+            pid = int(file.read(20))
+        os.kill(pid, 0)
+    except (OSError, ValueError):
+        return None
+    return pid if pid != os.getpid() else None
+
+
+def is_rpc_port_free(config: Config) -> bool:
+    """Return whether nothing listens on `rpc_port`. To ask doesn't keep another worker from taking it."""
+    try:
+        family, kind, *_, address = socket.getaddrinfo(config.rpc_bind_ip, config.rpc_port, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
+    except OSError:
+        return False
+    return True
+
+
+def _lock_file(config: Config) -> str:
+    return os.path.join(config.data_dir, "lock")

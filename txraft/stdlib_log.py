@@ -1,0 +1,33 @@
+"""Passes the log of an embedded server to Python's `logging`, unless the program has set up Twisted's."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
+
+_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR}
+
+
+def forward_log() -> None:
+    """Begin to pass events on. The names of the loggers begin with `txraft`. A second call changes nothing."""
+    globalLogPublisher.addObserver(_forward)  # type: ignore[arg-type]
+
+
+def _forward(event: LogEvent) -> None:
+    name = event.get("log_namespace", "")
+    if not name.startswith("txraft.") or _has_other_observers():
+        return
+    logger, level = logging.getLogger(name), _LEVELS.get(event["log_level"].name, logging.CRITICAL)
+    if logger.isEnabledFor(level):
+        failure: Any = event.get("log_failure")
+        error: Any = failure and (failure.type, failure.value, failure.getTracebackObject())
+        logger.log(level, "%s", formatEvent(event), exc_info=error)
+
+
+def _has_other_observers() -> bool:
+    # Twisted has no public way to ask. Until logging begins, a temporary observer keeps the events.
+    temporary = globalLogBeginner._temporaryObserver
+    observers: list[Any] = globalLogPublisher._observers
+    return temporary is None or any(each not in (temporary, _forward) for each in observers)
