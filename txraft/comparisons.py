@@ -52,7 +52,7 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar digests: a hash of each part of the state, by name.
     :ivar cost_ms: the processor time that the digest took.
     :ivar problem: why there is no digest; empty if there is one.
-    :ivar asks_again: the server has missed this check, and asks for another one.
+    :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
     """
 
     index: int
@@ -173,8 +173,9 @@ class Findings(Struct):
                 # This is about the state that the server has to give up.
                 return
             del self.alarms[report.server_id]
-        current.reports[report.server_id] = report
-        self._judge()
+        if not (report.asks_again and report.server_id in current.reports):
+            current.reports[report.server_id] = report
+            self._judge()
 
     def _judge(self) -> None:
         current = self.current
@@ -183,14 +184,19 @@ class Findings(Struct):
             self.sources = current.like(majority)
             if len(self.sources) == len(current.check.members):
                 self.all_agreed = current.at
+        # To differ from a state that is known to be wrong is no fault.
+        serving = [report for report in current.compared if not self._is_quarantined(report.server_id)]
         for report in current.compared:
             if majority is None or report.method != majority.method:
-                self._compare(report, current.compared, is_outvoted=False)
+                self._compare(report, serving, is_outvoted=False)
             elif report.says_same(majority):
                 self.alarms.pop(report.server_id, None)
                 self.agreed[report.server_id] = current.at
             else:
                 self._compare(report, [majority], is_outvoted=True)
+
+    def _is_quarantined(self, server_id: str) -> bool:
+        return server_id in self.alarms and self.alarms[server_id].is_quarantined
 
     def _compare(self, report: Report, others: Iterable[Report], is_outvoted: bool) -> None:
         """Raise an alarm if one of the others has another state."""
@@ -201,9 +207,8 @@ class Findings(Struct):
             for name in other.digests.keys() | report.digests.keys()
             if other.digests.get(name) != report.digests.get(name)
         }
-        before = self.alarms.get(report.server_id)
         # The loss of a good server must not bring a bad one back into service.
-        is_kept_out = before is not None and before.is_quarantined and not is_outvoted
+        is_kept_out = self._is_quarantined(report.server_id) and not is_outvoted
         if parts and not is_kept_out:
             self.alarms[report.server_id] = Alarm(report.directory, tuple(sorted(parts)), is_outvoted)
 

@@ -83,7 +83,7 @@ def test_a_quarantine_lasts_until_the_server_agrees_with_a_majority():
     log = Log()
     log.check("a1 b1 c2")
     assert log.check("a1 b1").quarantined == ("c",)
-    assert log.check("a1 c2").quarantined == ("c",)
+    assert summary(log.check("a1 c2")) == ("differs", "c", "c", "ab")
     assert log.check("a1 b1 c1new").quarantined == ("c",)
     assert summary(log.check("a1 b1 c1")) == ("equal", "", "", "")
 

@@ -150,6 +150,19 @@ def test_a_server_that_has_missed_the_check_by_a_snapshot_asks_for_another():
     await_equal(cluster)
 
 
+def test_a_state_that_was_restored_at_a_start_is_compared_without_a_write():
+    cluster = started()
+    odd = followers(cluster)[0]
+    cluster.run(1)
+    outcome(cluster, cluster.node(odd).take_snapshot())
+    cluster.record.skews[odd] = b"restore() has lost something"
+    restart(cluster, odd)
+    cluster.run(5)
+    last_index = cluster.elect().raft.log.last_index
+    cluster.run(5)
+    assert (shown(cluster).quarantined, cluster.elect().raft.log.last_index) == ((odd,), last_index)
+
+
 def test_a_server_that_replays_its_log_digests_only_at_the_last_check_and_corrects_its_report():
     cluster = started()
     for _ in range(3):

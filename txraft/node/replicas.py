@@ -81,6 +81,8 @@ class Replicas:
         self._digesting: Deferred[Any] | None = None
         self._digested_index = 0
         self._is_proposing = False
+        self._reported = 0, 0
+        """The check and the origin of this process's last report."""
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         # In seconds of the clock.
@@ -240,9 +242,10 @@ class Replicas:
         if self._digesting is not None or self.rebuild_index or raft.server_id not in current.check.members:
             return
         known, own = current.reports.get(raft.server_id), self._report
-        if own is None and known is None:
+        # A state that comes from a snapshot was never compared, whatever this server has reported before.
+        if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
             own = self._new_report(current.at.index, problem="it has missed that entry", asks_again=True)
-        if own is None or (known is not None and known.says_same(own)):
+        if own is None or (known is not None and known.says_same(own) and not own.asks_again):
             return
         if raft.server_id in raft.membership.members and self._may_propose(raft):
             self._propose_quietly(own)
@@ -256,6 +259,8 @@ class Replicas:
 
         def ended(outcome: object) -> None:
             self._is_proposing = False
+            if isinstance(entry, Report) and not isinstance(outcome, Failure):
+                self._reported = entry.index, entry.origin
             self._propose_at = self._clock.seconds() + (RETRY_S if isinstance(outcome, Failure) else 0.0)
 
         self._is_proposing = True
