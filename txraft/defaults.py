@@ -52,6 +52,9 @@ class LogStoreDefaults:
     def find_room(self) -> None:
         pass
 
+    def bar(self, reason: str) -> Deferred[None]:
+        return succeed(None)
+
     def restore_files(self) -> Deferred[bool]:
         return succeed(False)
 

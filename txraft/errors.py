@@ -328,6 +328,17 @@ class DamagedSnapshot(StorageError):
     """A snapshot file is incomplete or damaged. The message names the file and the problem."""
 
 
+class HistoryDiffers(FatalError):
+    """This server and its leader have different logs, which may both have acknowledged writes. A disk has lost data."""
+
+    def __init__(self, leader_id: str | None, where: str) -> None:
+        super().__init__(
+            f"the history of this server differs from that of the leader {leader_id}: {where}. Probably, a server has "
+            "run with an old copy of its data directory. Both histories may have acknowledged writes, so this server "
+            'keeps its files. To choose one history, see "Two histories" in docs/lost-servers.md'
+        )
+
+
 class WrongVersion(FatalError):
     """This server's version of the state machine can't carry on the cluster's data. The message says what differs."""
 

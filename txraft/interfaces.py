@@ -483,6 +483,13 @@ class ILogStore(Interface):
     def find_room() -> None:
         """Check soon whether a full disk has room again. Then `full` becomes empty."""
 
+    def bar(reason: str) -> Deferred[None]:
+        """
+        Make every later `open` fail with this reason, until an operator has decided about the data. Empty: end that.
+
+        Fires when that is durable. Fails with `StorageError`.
+        """
+
     def restore_files() -> Deferred[bool]:
         """
         Write files again that somebody has deleted while this server runs.

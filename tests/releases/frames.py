@@ -19,7 +19,7 @@ MESSAGES = {
     "PreVoteResponse": m.PreVoteResponse(5, 2, False, m.Refusal(m.RefusalReason.LOG, "s2", 11, 4)),
     "RequestVote": m.RequestVote(5, 10, 4, told_by_leader=True),
     "RequestVoteResponse": m.RequestVoteResponse(5, False, m.Refusal(m.RefusalReason.VOTED, "s3")),
-    "AppendEntries": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), ("s3",), prev_log_digest=77, elapsed_ms=502),
+    "AppendEntries": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), ("s3",), elapsed_ms=502),
     "AppendEntriesResponse": m.AppendEntriesResponse(5, 9, 4, True, 7, 6, 2, lacks_room=True),
     "TimeoutNow": m.TimeoutNow(5),
     "Propose": m.Propose(5, 2**63 + 1, 12, [(EntryKind.COMMAND, [b"a", b"b"]), (EntryKind.SESSION, [b"c"])]),

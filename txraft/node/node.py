@@ -27,7 +27,7 @@ from twisted.python.failure import Failure
 from txraft.clock import use_monotonic_clock
 from txraft.core.change import Change
 from txraft.core.cluster_id import has_epoch, may_be_one
-from txraft.core.errors import InvalidMessage, UncommittedFull
+from txraft.core.errors import InvalidMessage, TwoHistories, UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun, Log
@@ -40,6 +40,7 @@ from txraft.errors import (
     CommandTooLarge,
     DiskFull,
     FatalError,
+    HistoryDiffers,
     MachineError,
     NoSpace,
     NotLeader,
@@ -74,6 +75,7 @@ from txraft.node.reason import Check, Reason
 from txraft.node.replicas import Replicas
 from txraft.node.session import Session, has_expired
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
+from txraft.node.slow_leader import SlowLeader
 from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import Applier, State
 from txraft.node.status import NodeStatus, Phase, describe, reasons_of
@@ -375,7 +377,7 @@ class RaftNode(Service):
         has_work = self._proposals.gathered_count if isinstance(role, Leader) else self._proposals
         if not has_work and not self._forwarder.outbox:
             return
-        if isinstance(role, Leader) and role.reconfiguration.transfer_to is not None:
+        if isinstance(role, Leader) and (role.reconfiguration.transfer_to or self._slow_leader.holds_proposals):
             return
         if role is not self._reserved_by:
             self._forwarder.set_aside(raft)
@@ -574,6 +576,8 @@ class RaftNode(Service):
             self._store.close()
             raise
         self.raft, self.identity = raft, recovered.identity
+        self._slow_leader = SlowLeader(self.applier, self._clock)
+        self.checks.append(self._slow_leader.reasons)
         Service.startService(self)
         self._enter(Phase.RUNNING)
         self.snapshots.start(recovered.snapshot)
@@ -609,6 +613,9 @@ class RaftNode(Service):
         """Stop for good, because of `error`: from now on nothing is written, sent, applied or acknowledged."""
         if self.failure is not None:
             return
+        if isinstance(error, TwoHistories) and self.raft is not None:
+            error = HistoryDiffers(self.raft.leader_id, str(error))
+            self._store.bar(str(error)).addErrback(self._not_barred)
         failure = error if isinstance(error, FatalError) else FatalError(f"{type(error).__name__}: {error}")
         self.failure = failure
         self._enter(Phase.FAILED)
@@ -618,6 +625,9 @@ class RaftNode(Service):
         self._end_pending(str(failure))
         self._close().addCallback(lambda _: self._failed.callback(failure))
         self._note_drained()
+
+    def _not_barred(self, failure: Failure) -> None:
+        self._log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
 
     def _enter(self, phase: Phase) -> None:
         """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
@@ -789,6 +799,7 @@ class RaftNode(Service):
         if raft.is_restored:
             self._apply_slice(raft)
             self.watches.note(raft.applied_index)
+        self._slow_leader.note(raft)
         self._disk_room.note(raft)
         self.snapshots.carry_out(raft, ready.snapshots)
         raft.set_room(

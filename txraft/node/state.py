@@ -206,7 +206,15 @@ class Applier:
         self._clock = clock
         self._slice_s = slice_s
         self._chunk = FIRST_CHUNK
+        self.command_count = 0
+        """How many commands were applied since `take_measurements`."""
+        self._busy_s = 0.0
         self.watch: ReplayWatch | None = None
+
+    def take_measurements(self) -> tuple[int, float]:
+        """Return `command_count` and the seconds that these commands took, and begin to count anew."""
+        measured, self.command_count, self._busy_s = (self.command_count, self._busy_s), 0, 0.0
+        return measured
 
     def apply_until(self, raft: Raft, index: int, deadline: float) -> None:
         """
@@ -254,7 +262,9 @@ class Applier:
         return results
 
     def _adapt(self, count: int, seconds: float) -> None:
-        """Choose the next chunk so that it takes half a slice, if it is as fast as the last run."""
+        """Count a run. Choose the next chunk so that it takes half a slice, if it is as fast as this run."""
+        self.command_count += count
+        self._busy_s += seconds
         fitting = int(count * self._slice_s / 2 / seconds) if seconds > 0 else MAX_CHUNK
         self._chunk = max(1, min(fitting, self._chunk * FIRST_CHUNK, MAX_CHUNK))
 

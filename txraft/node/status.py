@@ -11,6 +11,7 @@ from txraft import __version__
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.errors import HistoryDiffers
 from txraft.interfaces import ITransport, StorageStatus
 from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.reason import Reason
@@ -162,7 +163,8 @@ def reasons_of(
 ) -> list[Reason]:
     """Return each thing that blocks `node`; nothing if it is healthy. Works in every phase."""
     if node.failure is not None:
-        return [Reason("failed", f"This server has failed: {node.failure}.", is_out=True)]
+        code = "log_differs" if isinstance(node.failure, HistoryDiffers) else "failed"
+        return [Reason(code, f"This server has failed: {node.failure}.", is_out=True)]
     if node.raft is None or node.phase is not Phase.RUNNING:
         return [Reason("not_running", "This server is not running.", is_out=True)]
     return list(reasons(node, node.raft, transport, storage, snapshots))

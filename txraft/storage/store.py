@@ -21,6 +21,7 @@ from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.interfaces import Identity, ILogStore, Recovered, Snapshot, StorageStatus
+from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
 from txraft.storage.snapshots import SnapshotStore
@@ -93,7 +94,8 @@ class LogStore:
         """
         See `ILogStore`.
 
-        :param must_exist: don't create a new data directory, and don't note the state machine in an old one.
+        :param must_exist: for tools: don't create a new data directory, and don't note the state machine in an old one.
+            A directory that `bar` has marked opens, too.
         """
         if not self._syncs.enabled:
             _log.warn("UNSAFE: fsync=no: a crash may lose acknowledged writes in {path}", path=self._data_dir)
@@ -104,6 +106,8 @@ class LogStore:
         self._make_directories()
         self._lock = self._files.lock(self._lock_path)
         try:
+            if not must_exist:
+                refuse_if_barred(self._files, self._data_dir)
             recovered = self._recover(notes_machine=not must_exist)
         except BaseException:
             self._close_files()
@@ -291,6 +295,10 @@ class LogStore:
                 self._state_file.write(identity, hard_state)
 
         return self._on_writer(store)
+
+    def bar(self, reason: str) -> Deferred[None]:
+        """See `ILogStore`."""
+        return self._writer.run(set_bar, self._files, self._syncs, self._data_dir, reason)
 
     def _run(self, identity: Identity | None, runs: Sequence[EntryRun], commit_index: int) -> Deferred[None]:
         if self._wal is None:

@@ -85,6 +85,10 @@ class TrueStore:
     def find_room(self) -> None:
         self._store.find_room()
 
+    def bar(self, reason: str) -> Deferred[None]:
+        done: Deferred[None] = self._store.bar(reason)
+        return done
+
     def restore_files(self) -> Deferred[bool]:
         done: Deferred[bool] = self._store.restore_files()
         return done

@@ -329,3 +329,4 @@ def carry_out(plan: RecoveryPlan, store: LogStore) -> None:
     # One record, so that a crash leaves either the old entries or the new ones.
     wait(store.write(None, [*plan.replaced, plan.entry]))
     wait(store.join(plan.membership.cluster_id))
+    wait(store.bar(""))
