@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,33 +11,55 @@ from txraft import Machine, command, query
 from txraft.client import AsyncClient
 from txraft.errors import OutcomeUnknown, Unavailable
 
+TRUSTED = 0.9
+"""For this share of its lease, a holder believes in it. The rest is for clocks that differ, and for cleaning up."""
+
 
 @dataclass
 class Lease:
     owner: str
     token: int
     end: timedelta
+    claim: str = ""
 
 
 class Locks(Machine):
+    version = 2
+
     leases: dict[str, Lease]
     last_token: int
 
     @command
-    def take(self, name: str, owner: str, seconds: float) -> int | None:
-        """Take a lock, or keep it for longer. Return its token, or None if it has another owner."""
+    def take(self, name: str, owner: str, seconds: float, claim: str = "") -> int | None:
+        """
+        Take a lock. Return its token, or None if somebody else has it.
+
+        :param owner: a name for people, which several programs may have.
+        :param claim: tells such programs apart. The same owner with the same claim gets the same token again.
+        """
+        end = self.elapsed + timedelta(seconds=seconds)
         lease = self.leases.get(name)
         if lease is None:
             self.last_token += 1
-            lease = self.leases[name] = Lease(owner, self.last_token, self.elapsed)
-        if lease.owner != owner:
+            lease = self.leases[name] = Lease(owner, self.last_token, end, claim)
+        if (lease.owner, lease.claim) != (owner, claim):
             return None
-        lease.end = self.elapsed + timedelta(seconds=seconds)
+        lease.end = end
         return lease.token
 
     @command
-    def release(self, name: str, owner: str) -> None:
-        if name in self.leases and self.leases[name].owner == owner:
+    def renew(self, name: str, token: int, seconds: float) -> bool:
+        """Keep a lock for longer. Return False if its lease has ended."""
+        lease = self.leases.get(name)
+        if lease is None or lease.token != token:
+            return False
+        lease.end = max(lease.end, self.elapsed + timedelta(seconds=seconds))
+        return True
+
+    @command
+    def release(self, name: str, owner: str, claim: str = "") -> None:
+        lease = self.leases.get(name)
+        if lease is not None and (lease.owner, lease.claim) == (owner, claim):
             del self.leases[name]
 
     @query
@@ -59,42 +82,57 @@ async def held(client: AsyncClient[Locks], name: str, owner: str, seconds: float
     """
     Wait for a lock, and hold it while the body of `async with` runs. The value is the lock's token.
 
-    The lock is kept for as long as the body runs. If that fails for `seconds`, the body is cancelled, and this raises
-    `TimeoutError`. By then, nobody else has had the lock.
+    The lock is renewed for as long as the body runs. If that fails, the body is cancelled before the lease ends, and
+    this raises `TimeoutError`. It also does so if the body has outlasted the lease, for example by blocking the loop.
 
-    :param owner: a name that no other client uses at the same time.
+    :param owner: a name for people, and for `Locks.owner`. Two holders exclude each other even if it is the same.
     """
-    clock = asyncio.get_running_loop().time
-
-    async def take() -> tuple[int | None, float]:
-        # The lease begins at the servers, after this.
-        end = clock() + seconds
-        return await client.call(Locks.take, name, owner, seconds), end
-
-    async def keep() -> None:
-        while True:
-            await asyncio.sleep(seconds / 3)
-            with contextlib.suppress(OutcomeUnknown, Unavailable):
-                again, end = await take()
-                if limit.expired():
-                    return
-                limit.reschedule(end if again == token else clock())
-
-    token, end = await take()
-    while token is None:
-        async for other in client.watch(Locks.owner, name):
-            if other is None:
-                break
-        token, end = await take()
+    if not seconds > 0:
+        raise ValueError(f"seconds is {seconds}; a lease must last for more than 0 seconds")
+    claim = secrets.token_hex(16)
     try:
+        token, end = await _take(client, name, owner, seconds, claim)
         async with asyncio.timeout_at(end) as limit:
-            keeping = asyncio.create_task(keep())
+            keeping = asyncio.create_task(_keep(client, name, token, seconds, limit))
             try:
                 yield token
             finally:
                 keeping.cancel()
+        if limit.expired() or _now() >= limit.when():
+            raise TimeoutError(f"the lock {name!r} may have ended before its body did")
     finally:
         # If no server can be reached, the lease ends by itself.
         with contextlib.suppress(OutcomeUnknown, Unavailable, TimeoutError):
             async with asyncio.timeout(seconds):
-                await client.call(Locks.release, name, owner)
+                await client.call(Locks.release, name, owner, claim)
+
+
+async def _take(client: AsyncClient[Locks], name: str, owner: str, seconds: float, claim: str) -> tuple[int, float]:
+    """Wait for a lock. Return its token, and until when to believe in it."""
+    while True:
+        # The lease begins at the servers, after this.
+        asked = _now()
+        token = await client.call(Locks.take, name, owner, seconds, claim)
+        if token is None:
+            async for other in client.watch(Locks.owner, name):
+                if other is None:
+                    break
+        # A late answer may be about a lease that has ended, or leave no time to renew it.
+        elif _now() < asked + seconds / 2:
+            return token, asked + TRUSTED * seconds
+
+
+async def _keep(client: AsyncClient[Locks], name: str, token: int, seconds: float, limit: asyncio.Timeout) -> None:
+    """Renew a lease again and again, and move the limit of its body."""
+    while True:
+        await asyncio.sleep(seconds / 4)
+        asked = _now()
+        with contextlib.suppress(OutcomeUnknown, Unavailable):
+            is_ours = await client.call(Locks.renew, name, token, seconds)
+            if limit.expired():
+                return
+            limit.reschedule(asked + TRUSTED * seconds if is_ours else asked)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

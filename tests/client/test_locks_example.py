@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import pathlib
 import sys
+from datetime import timedelta
 from itertools import pairwise
 
 import pytest
@@ -97,6 +98,81 @@ def test_a_body_that_has_ended_in_time_is_a_success_even_if_the_lock_cannot_be_r
             return token
 
     assert asyncio.run(work()) == 1
+
+
+class Direct:
+    """A client of a machine in this process. The test moves the loop's clock, which is also that of the machine."""
+
+    def __init__(self) -> None:
+        self.locks, self.now, self.answer_s = Locks(), 0.0, [0.0]
+        asyncio.get_running_loop().time = lambda: self.now
+
+    def spend(self, seconds: float) -> None:
+        self.now += seconds
+        self.locks.elapsed = timedelta(seconds=self.now)
+        self.locks.wake()
+
+    async def call(self, method, *args):
+        result = method(self.locks, *args)
+        self.spend(self.answer_s.pop() if self.answer_s else 0)
+        return result
+
+    async def watch(self, method, *args):
+        while True:
+            await asyncio.sleep(0)
+            yield method(self.locks, *args)
+
+
+async def turns() -> None:
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+def test_two_holders_with_the_same_name_exclude_each_other() -> None:
+    events = []
+
+    async def work(client: Direct) -> None:
+        async with held(client, "lock", "host") as token:
+            events.append(token)
+            await turns()
+            client.locks.release("lock", "host")
+            await turns()
+            events.append(-token)
+
+    async def main() -> None:
+        client = Direct()
+        await asyncio.gather(work(client), work(client))
+
+    asyncio.run(main())
+    assert events == [1, -1, 2, -2]
+
+
+def test_a_body_does_not_begin_with_a_lease_that_has_ended_on_the_way() -> None:
+    async def main() -> None:
+        client = Direct()
+        client.answer_s = [31]
+        async with held(client, "lock", "ann") as token:
+            assert client.locks.leases["lock"].token == token == 2
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("way", ["blocks", "ignores the cancellation", "is robbed"])
+def test_a_body_that_outlasts_its_lock_is_no_success(way: str) -> None:
+    async def main() -> None:
+        client = Direct()
+        async with held(client, "lock", "ann"):
+            await turns()
+            if way == "is robbed":
+                client.locks.leases.clear()
+            client.spend(10 if way == "is robbed" else 31)
+            with contextlib.suppress(asyncio.CancelledError):
+                if way != "blocks":
+                    await turns()
+            assert client.locks.owner("lock") is None, "a renewal takes no new lease"
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(main())
 
 
 @pytest.mark.process

@@ -21,6 +21,9 @@ from txraft.testing.simulation import Options
 
 PROGRESS_EVERY_S = 0.5
 BAR_WIDTH = 30
+SEEDS = 200
+MACHINE_S = 30
+"""A user's machine may be slow. So by default, its simulation ends with the first run that ends after this time."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -31,7 +34,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = "Example: raftctl simulate --machine counter --seeds 100"
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--seeds", type=int, default=200, metavar="N", help="number of seeds to run (default: 200)")
+    which.add_argument(
+        "--seeds",
+        type=int,
+        metavar="N",
+        help=f"number of seeds to run (default: {SEEDS}; with --machine, as many of them as fit into {MACHINE_S} s)",
+    )
     which.add_argument("--seed", type=int, metavar="S", help="run only this seed, to repeat a failure")
     which.add_argument("--minutes", type=float, metavar="M", help="run as many seeds as possible in this many minutes")
     parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="number of the first seed (default: 0)")
@@ -87,6 +95,8 @@ def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) 
     first_seed, limit = _seeds(options)
     seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None
+    if options.machine and deadline is None and options.seeds is None:
+        deadline = time.monotonic() + MACHINE_S
     progress = _Progress(limit, sys.stderr.isatty())
     totals, failures = run_seeds(
         (Options.expand(seed, options.profile, options.machine, machine_options) for seed in seeds),
@@ -129,7 +139,7 @@ def _seeds(options: argparse.Namespace) -> tuple[int, int | None]:
     """Return the first seed and the number of seeds. The number is None if `--minutes` ends the run."""
     if options.seed is not None:
         return options.seed, 1
-    return options.first_seed, None if options.minutes else options.seeds
+    return options.first_seed, None if options.minutes else SEEDS if options.seeds is None else options.seeds
 
 
 def _key_and_value(text: str) -> tuple[str, str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import random
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -18,11 +20,18 @@ from txraft.errors import ConfigError
 from txraft.interfaces import ISimulatedPlugin
 from txraft.node import RaftNode
 from txraft.testing.replays import check_in_other_processes, check_restore
-from txraft.testing.replicas import Answered, Chronicle, MachineBroken, Replica
+from txraft.testing.replicas import Answered, Chronicle, MachineBroken, Replica, cut
 from txraft.testing.workload import Outcomes
+from txraft.typed.calls import decode_outcome, name_of_call
 from txraft.typed.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import UPGRADE
+
+MAX_FAILURES = 100
+"""So many commands that raise an exception are checked in a run. Each costs two snapshots."""
+
+KEEPS_CHANGES = "# keeps changes"
 
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
@@ -132,9 +141,45 @@ class MachineWorkload:
             applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
+        if isinstance(self._plugin, TypedPlugin):
+            check_failed_commands(self._build(), self.chronicle)
         check_restore(self._build, self.chronicle, random.Random(self._seed))
         check_in_other_processes(self._reference, self._options, self.chronicle)
         return True
+
+
+def check_failed_commands(replica: TypedStateMachine, chronicle: Chronicle) -> None:
+    """
+    Apply the commands to a new replica, and compare its state before and after those that raise an exception.
+
+    :raises MachineBroken: one has changed the state. Its caller would believe that nothing has happened.
+    """
+    failures = 0
+    for (index, _), step in sorted(chronicle.entries.items()):
+        if isinstance(step.what, int):
+            replica.advance(index, step.time_ms, step.what)
+            continue
+        is_checked = step.result.startswith(("b'!", 'b"!')) and failures < MAX_FAILURES
+        # The first chunk has the index.
+        before = replica.snapshot()[1:] if is_checked else None
+        [outcome] = replica.apply(index, [step.what], step.time_ms)
+        failures += is_checked
+        if is_checked and replica.snapshot()[1:] != before:
+            _report_change(getattr(type(replica.machine), name_of_call(step.what)), outcome, index)
+
+
+def _report_change(method: Callable[..., Any], outcome: bytes, index: int) -> None:
+    with contextlib.suppress(OSError):
+        if KEEPS_CHANGES in inspect.getsource(method):
+            return
+    try:
+        decode_outcome(method, outcome)
+    except Exception as error:
+        raised = ", ".join([f"{type(error).__name__}: {cut(str(error))}", *getattr(error, "__notes__", ())])
+        raise MachineBroken(
+            f"{method.__qualname__} changed the state and then raised an exception, at index {index}: {raised}\n"
+            f"  The change stays. Check first, or write the comment `{KEEPS_CHANGES}` in the method"
+        ) from None
 
 
 def _draw(draw: Callable[[random.Random], object], rng: random.Random) -> bytes:

@@ -24,8 +24,13 @@ from txraft.testing.machine_truth import START, Position, decoded
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
 
-SNAPSHOT_BYTES_PER_INDEX = 64 * 1024
-"""Larger snapshots are only compared at some indexes, to limit the cost of a run."""
+SMALL_SNAPSHOT_BYTES = 3 * 1024
+SNAPSHOT_BYTES_PER_INDEX = 512
+"""
+Snapshots that aren't small are only compared at some indexes.
+
+Every replica takes one, and so does every replay. With a state that grows, a run would take quadratic time otherwise.
+"""
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
@@ -188,7 +193,7 @@ class Chronicle:
         entry = self.entries[position]
         if entry.chunks is None:
             entry.chunks, entry.replica_of_chunks = chunks, replica
-            self._stride = 1 + sum(map(len, chunks)) // SNAPSHOT_BYTES_PER_INDEX
+            self._stride = 1 + max(0, sum(map(len, chunks)) - SMALL_SNAPSHOT_BYTES) // SNAPSHOT_BYTES_PER_INDEX
         elif entry.chunks != chunks:
             self.fail_state(position, replica, chunks)
 
