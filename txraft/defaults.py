@@ -23,6 +23,9 @@ class TransportDefaults:
 
     is_disowned = False
 
+    def watch_claims(self, claimed: Callable[[str], None]) -> None:
+        pass
+
     def set_history(
         self,
         start: tuple[int, int] | None,

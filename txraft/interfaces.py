@@ -705,7 +705,7 @@ class ITransport(Interface):
     """
 
     refusal = Attribute("Which server refused this one last, and why; empty after a successful connection.")
-    is_disowned = Attribute("Whether a member has said that this server was removed or has lost its data.")
+    is_disowned = Attribute("Always false. Servers no longer read it.")
 
     def start(
         identity: Identity,
@@ -722,7 +722,6 @@ class ITransport(Interface):
         :param identity: this server.
         :param receive: called with a sender's id and its messages. Messages arrive only after the handshake.
         :param met: called after a handshake, before the first message from that server. `identities` may have changed.
-            Also called when `is_disowned` becomes true.
         :param accept: called with a sender's id and the snapshot that it offers. Returns a Deferred of an
             `IPartialSnapshot` to write to. The transport commits it when everything has arrived, and closes it in any
             case. If the Deferred or the commit fails, the sender gets the reason.
@@ -753,7 +752,14 @@ class ITransport(Interface):
         """
 
     def join(cluster_id: str) -> None:
-        """Tell other servers from now on that this server, which was passive, belongs to a cluster."""
+        """Tell other servers that this server belongs to a cluster. Repeat the handshake with those that may not."""
+
+    def watch_claims(claimed: Callable[[str], None]) -> None:
+        """
+        Call `claimed` whenever a server of another cluster asks for this server with another data directory.
+
+        Its argument names that server, for operators.
+        """
 
     def set_timing(timing: Timing) -> None:
         """Tell other servers these times in every handshake. Call this before `start`."""

@@ -270,7 +270,7 @@ class SimulatedBackupTests(SimulatedTestCase):
         self.assertEqual(status, 0, err)
         found = verify(FileSystem(), self.path)
         self.assertEqual(self.content(), [b"one", b"two"])
-        self.assertIn(f"everything up to entry {found.meta.last_index} of cluster simulated.0.", out)
+        self.assertIn(f"everything up to entry {found.meta.last_index} of cluster {found.meta.cluster_id}", out)
         self.assertEqual(self.leader.status().snapshots.index, found.meta.last_index)
         self.assertEqual(os.stat(self.path).st_mode & 0o777, 0o600)
         self.assertEqual(os.listdir(os.path.dirname(self.path)), ["backup"])

@@ -260,7 +260,8 @@ def test_a_recovered_server_leads_with_all_data_and_refuses_old_members():
     assert decided(cluster, leader, Change(voters=("s4", "s5"))).voters == ("s1", "s4", "s5")
     cluster.run(5)
     assert [len(cluster.servers[server_id].machine.commands) for server_id in ("s1", "s4", "s5")] == [5, 5, 5]
-    assert {cluster.node(server_id).identity.cluster_id for server_id in ("s1", "s4", "s5")} == {"simulated.1.00000005"}
+    [cluster_id] = {cluster.node(server_id).identity.cluster_id for server_id in ("s1", "s4", "s5")}
+    assert cluster_id.endswith(".1.00000005")
     assert cluster.node("s2").raft.leader_id is None
     one, two = (cluster.servers[server_id].transport for server_id in ("s1", "s2"))
     assert not one.shakes_hands_with(two)
@@ -279,7 +280,7 @@ def test_an_old_member_can_join_again_with_an_empty_disk():
     for server_id in ("s1", "s2", "s4", "s5"):
         cluster.crash(server_id, "none")
     cluster.start("s2", "s4", "s5")
-    assert cluster.elect().identity.cluster_id == "simulated.1.00000005"
+    assert cluster.elect().identity.cluster_id.endswith(".1.00000005")
 
 
 def test_a_recovery_that_is_interrupted_after_its_entry_still_counts(monkeypatch):
@@ -291,7 +292,7 @@ def test_a_recovery_that_is_interrupted_after_its_entry_still_counts(monkeypatch
     with pytest.raises(StorageError):
         carry_out(made, store)
     cluster.start("s1", "s2")
-    assert cluster.elect().identity.cluster_id == "simulated.2.00000006"
+    assert cluster.elect().identity.cluster_id.endswith(".2.00000006")
     assert cluster.node("s1").raft.membership.next_voters == ("s1", "s4")
 
 

@@ -63,13 +63,13 @@ class AnswerTests(SynchronousTestCase):
     def test_a_healthy_leader_says_so_in_its_status(self) -> None:
         _, found = operations()
         text = "\n".join(tables.status(found.status()))
-        for fact in ("role        leader", "cluster     simulated", "Healthy: all 3 voters are up.", "uptime      "):
+        for fact in ("role        leader", "\ncluster     ", "Healthy: all 3 voters are up.", "uptime      "):
             self.assertIn(fact, text)
 
     def test_status_shows_log_size_newest_snapshot_and_transfers(self) -> None:
         cluster, found = operations()
         text = "\n".join(tables.status(found.status()))
-        self.assertRegex(text, r"log +3 entries, [\d,]+ bytes in 1 segment\n")
+        self.assertRegex(text, r"log +2 entries, [\d,]+ bytes in 1 segment\n")
         self.assertIn("0 taken, 0 sent, 0 received since the start", text)
         found.node.take_snapshot()
         cluster.run(65)

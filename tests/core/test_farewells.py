@@ -432,17 +432,6 @@ def test_a_removed_and_wiped_server_gets_nothing_until_it_is_added_again():
     assert "s4" in decided(cluster, leader, Change(voters=("s4",))).voters
 
 
-def test_a_founder_without_an_epoch_learns_why_it_is_refused_and_what_to_do():
-    """M09, M16: it has lost its identity, so the leader can't say that it was removed."""
-    cluster = Cluster(seed=1)
-    cluster.start("s1", "s2")
-    leader = cluster.elect()
-    decided(cluster, leader, Change(removed=("s3",)))
-    cluster.run(5)
-    cluster.start("s3")
-    assert cluster.run_until(lambda: "it may be stopped" in cluster.node("s3")._transport.refusal, 5)
-
-
 def test_a_new_voter_waits_until_its_data_directory_is_known():
     """M21: without that in the log, it would have no vote, and the cluster might need it."""
     leader = make_leader(voters="1")

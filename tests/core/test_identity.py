@@ -196,37 +196,36 @@ def test_a_new_server_cannot_have_a_members_address():
 # -- voting and campaigning
 
 
-def server_with(pinned: int, own: int, is_founder: bool) -> Raft:
+def server_with(pinned: int, own: int) -> Raft:
     raft = Raft("1", SETTINGS, random.Random(1), HardState(1, None), make_log(""))
     one = dataclasses.replace(membership("1,2,3"), incarnations=(("1", pinned),) if pinned else ())
     raft.append(EntryKind.CONFIGURATION, [one.encode()], term=1, time_ms=0)
-    raft.incarnation, raft.is_founder = own, is_founder
+    raft.incarnation = own
     return raft
 
 
 @pytest.mark.parametrize(
-    ("pinned", "own", "is_founder", "may_campaign", "may_vote"),
+    ("pinned", "own", "asked", "may_campaign", "may_vote"),
     [
-        (0, 0, True, True, True),  # a core on its own, without identities
-        (0, 7, True, True, True),  # a founder, before the first leader has written who is who
-        (7, 7, True, True, True),
-        (7, 7, False, True, True),
-        # A later member isn't a voter by old memberships without ids. They may mean another server with its id.
-        (0, 7, False, False, False),
-        (8, 7, False, False, False),
-        (8, 7, True, False, False),
+        (0, 0, 0, True, True),  # a core on its own, without identities
+        (7, 7, 7, True, True),
+        (7, 7, 0, True, True),  # a candidate of an earlier release names no directory
+        (7, 7, 8, True, False),
+        # Old memberships without ids may mean another server with this id. Only the candidate can tell.
+        (0, 7, 0, False, False),
+        (0, 7, 7, False, True),
+        (8, 7, 0, False, False),
+        (8, 7, 8, False, False),
     ],
 )
-def test_a_server_with_another_data_directory_neither_campaigns_nor_votes(
-    pinned, own, is_founder, may_campaign, may_vote
-):
+def test_a_server_with_another_data_directory_neither_campaigns_nor_votes(pinned, own, asked, may_campaign, may_vote):
     """M11, M14."""
-    raft = server_with(pinned, own, is_founder)
+    raft = server_with(pinned, own)
     tick(raft, 2 * SETTINGS.max_election_ticks)
     assert (raft.role.name != "follower") is may_campaign
-    raft = server_with(pinned, own, is_founder)
-    raft.step("2", PreVote(9, 1, 99, 9))
-    raft.step("2", RequestVote(9, 99, 9))
+    raft = server_with(pinned, own)
+    raft.step("2", PreVote(9, 1, 99, 9, asked))
+    raft.step("2", RequestVote(9, 99, 9, voter_incarnation=asked))
     answers = []
     for _ in range(3):
         ready = raft.ready()
@@ -240,7 +239,15 @@ def test_a_server_with_another_data_directory_neither_campaigns_nor_votes(
 
 
 def test_a_server_with_another_data_directory_ignores_timeout_now():
-    raft = server_with(pinned=8, own=7, is_founder=False)
+    raft = server_with(pinned=8, own=7)
     raft.become_follower(1, "2")
     raft.step("2", TimeoutNow(1))
     assert raft.role.name == "follower"
+
+
+@pytest.mark.parametrize(("asked", "granted"), [(7, True), (8, False), (0, False)])
+def test_an_empty_server_votes_only_if_it_is_asked_by_its_data_directory(asked, granted):
+    """M21."""
+    raft = Raft("1", SETTINGS, random.Random(1), HardState(), make_log(""), incarnation=7)
+    raft.step("2", RequestVote(2, 1, 1, voter_incarnation=asked))
+    assert raft.voted_for == ("2" if granted else None)

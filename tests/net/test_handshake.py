@@ -18,7 +18,11 @@ FOUNDER = Identity("blue", "s1", 11)
 PASSIVE = Identity("", "s1", 11)
 GOOD = Hello(PROTOCOL_VERSION, EPOCH, "s2", "s1", 22, "s2:8877", "s2:29998")
 LOST = "'s2' has lost its data, or has another server's data: remove it from the cluster and add it again"
-REJOIN = "give it an empty data directory, remove `servers` from its raft.conf, and run `raftctl add`"
+REJOIN = "give it an empty data directory, and run `raftctl add`"
+WHICH = (
+    "If they should not be connected, correct the address in raft.conf. Otherwise, find out which cluster has your "
+    f"data. Then, for each server of the other one: {REJOIN}"
+)
 WRONG_IN_EVERYTHING = Hello(9, "red", "s9", "s7", 99)
 
 
@@ -57,9 +61,7 @@ WRONG_IN_EVERYTHING = Hello(9, "red", "s9", "s7", 99)
         ({"incarnation": 23, "cluster_id": ""}, LOST),
         (
             {"cluster_id": "red"},
-            f"'s2' belongs to cluster 'red', but 's1' belongs to another one. "
-            "If they should not be connected, correct the address in raft.conf. "
-            f"To move a server to the other cluster, which deletes its data, {REJOIN}",
+            "'s2' belongs to cluster 'red', but 's1' belongs to another one. " + WHICH,
         ),
         (
             {"cluster_id": "blue.1.0000000c"},
@@ -68,9 +70,7 @@ WRONG_IN_EVERYTHING = Hello(9, "red", "s9", "s7", 99)
         ),
         (
             {"cluster_id": "blue.0.0000000c"},
-            f"'s2' belongs to cluster 'blue.0.0000000c', but 's1' belongs to another one. "
-            "The two were founded separately, perhaps because a founder lost its data. Find out which cluster has your "
-            f"data. Then, for each server of the other one: {REJOIN}",
+            "'s2' belongs to cluster 'blue.0.0000000c', but 's1' belongs to another one. " + WHICH,
         ),
         ({"refusal": "no"}, None),
     ],
@@ -132,7 +132,6 @@ def test_a_passive_server_accepts_any_server_of_a_cluster(
 def test_a_passive_server_accepts_a_member_with_another_data_directory() -> None:
     """M14: its log may end before the entry that names this directory, and the member may be the leader by now."""
     assert refusal_of(GOOD, PASSIVE, ("s2",), {"s2": 23}) is None
-    assert refusal_of(attrs.evolve(GOOD, cluster_id="blue"), PASSIVE, ("s2",), {"s2": 23}) == LOST
 
 
 def test_a_server_accepts_unknown_servers_of_its_cluster() -> None:
@@ -223,36 +222,39 @@ def registry_of(peers: str, us: Identity = US) -> Registry:
     return registry
 
 
-def test_a_founder_that_is_not_in_servers_is_told() -> None:
-    stranger = attrs.evolve(GOOD, server_id="s9", cluster_id="blue")
-    assert refusal_of(stranger, FOUNDER, ("s2", "s3"), {}) == (
-        "'s9' is not in the `servers` of 's1': all founders need the same `servers` in raft.conf"
-    )
+def test_an_empty_server_accepts_one_that_lists_it_and_believes_only_the_answer_at_its_address() -> None:
+    """N02: anybody can connect and claim a listed server's id. Entry 1 must not name that directory."""
+    registry = registry_of("s2", PASSIVE)
+    empty = attrs.evolve(GOOD, cluster_id="", wish="w")
+    assert registry.refusal_of(attrs.evolve(empty, server_id="s9")) is None
+    registry.learn(attrs.evolve(empty, incarnation=99), is_claim=True)
+    assert registry.refusal_of(empty) is None
+    registry.learn(empty)
+    registry.learn(attrs.evolve(empty, incarnation=99), is_claim=True)
+    assert registry.incarnations == {"s2": 22}
 
 
-def test_a_server_that_lost_its_data_accepts_founders_after_it_was_added_again() -> None:
-    """M11: before that, two wiped founders could start an empty cluster. Now it has the cluster's data."""
-    registry = Registry()
-    registry.us = FOUNDER
-    registry.set_peers([Contact("s2"), Contact("s3")])
-    other_founder = attrs.evolve(GOOD, server_id="s3", cluster_id="blue")
-    registry.learn_refusal(attrs.evolve(GOOD, refusal=LOST, lost_data=True))
-    assert registry.refusal_of(other_founder) == (
-        "'s1' was removed or has lost its data, says 's2'. Remove 's1' if it is still a member. "
-        f"Then {REJOIN}. If you have deleted that whole cluster on purpose, restart 's1'"
-    )
-    registry.us = US
-    assert registry.refusal_of(other_founder) is None
+@pytest.mark.parametrize(
+    ("changes", "is_claim"),
+    [
+        ({}, True),
+        ({"receiver_incarnation": 11}, False),
+        ({"receiver_incarnation": 0}, False),
+        ({"receiver_id": "s7"}, False),
+        ({"cluster_id": EPOCH}, False),
+    ],
+)
+def test_a_claim_is_that_another_cluster_has_this_member_with_another_directory(changes, is_claim) -> None:
+    registry, claimants = registry_of(""), []
+    registry.claimed = claimants.append
+    registry.note_claim(attrs.evolve(GOOD, **{"cluster_id": "red.0.0000000c", "receiver_incarnation": 12, **changes}))
+    assert claimants == ["'s2'"] * is_claim
 
 
-@pytest.mark.parametrize(("members", "lost_data"), [(("s1",), True), ((), False)])
-def test_only_a_member_tells_a_founder_that_it_was_removed(members: tuple[str, ...], lost_data: bool) -> None:
-    """M16: a new server has the cluster's id before it has a log. It would take a real founder's vote away."""
-    registry = Registry()
-    registry.us = US
-    registry.set_peers([Contact(server_id) for server_id in members])
+def test_a_removed_founder_of_an_earlier_release_is_told_to_give_up_its_vote() -> None:
+    """M16"""
     founder = attrs.evolve(GOOD, cluster_id="blue")
-    assert decode_hello(registry.refuse(founder, "not a member")[HEADER_BYTES:]).lost_data is lost_data
+    assert decode_hello(registry_of("s1").refuse(founder, "not a member")[HEADER_BYTES:]).lost_data
 
 
 SECRETS = (EPOCH, "s1", "s2", "s3", "10.1.1.1:8877", "10.1.1.1:29998", 1111, 2222)

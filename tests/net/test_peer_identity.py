@@ -160,22 +160,20 @@ class Another(SynchronousTestCase):
         self.network = Network()
         self.two = Server(self.network, "s2", "s1")
 
-    def test_an_impostor_does_not_keep_the_founders_apart(self) -> None:
-        """N02: with a founder's name, it is remembered only until that founder answers at its own address."""
+    def test_servers_that_took_each_other_for_empty_repeat_the_handshake_when_one_joins(self) -> None:
+        """Otherwise one could take the other's entries for those of its own cluster."""
         network = Network()
-        one = Server(network, "s1", "s2", cluster_id="c")
-        impostor = Caller(network, "s1")
-        impostor.say(hello_frame("s2", "s1", cluster_id="c", incarnation=99))
-        self.assertEqual(one.transport.identities()["s2"].incarnation, 99)
-        two = Server(network, "s2", "s1", cluster_id="c", incarnation=2)
-        network.advance(5)
-        self.assertTrue(impostor.lost)
-        self.assertEqual(
-            [server.transport.link_status(to) for server, to in ((one, "s2"), (two, "s1"))], ["connected"] * 2
-        )
-        two.send("s1", vote(3))
+        one = Server(network, "s1", "s2", cluster_id="")
+        two = Server(network, "s2", "s1", cluster_id="", incarnation=2)
+        network.advance(1)
+        one.transport.join(EPOCH)
+        network.advance(1)
+        self.assertEqual(two.transport.identities()["s1"].cluster_id, EPOCH)
+        two.transport.join("other.0.0000000f")
+        network.advance(1)
+        one.send("s2", vote(3))
         network.run()
-        self.assertEqual(one.terms(), [3])
+        self.assertEqual(two.terms(), [])
 
     def test_answers_from_a_wrong_data_directory_are_dropped_but_requests_are_not(self) -> None:
         """M11, M12: the server may have been removed and added again, which s2 doesn't know yet."""
@@ -236,24 +234,3 @@ class Another(SynchronousTestCase):
         self.network.run()
         one.transport.set_peers([Contact("s3")])
         self.assertEqual(one.transport.identities()["s3"].incarnation, 7)
-
-    def test_two_wiped_founders_cannot_form_a_cluster_once_a_member_refuses_them(self) -> None:
-        self.two.transport.stop()
-        self.network.run()
-        two, three = (Server(self.network, name, "s1 s2 s3", cluster_id="c", incarnation=9) for name in ("s2", "s3"))
-        self.network.run()
-        self.assertEqual(two.transport.link_status("s3"), "connected")
-        one = Server(self.network, "s1")
-        one.transport.set_peers([Contact("s2", "", 1), Contact("s3", "", 1)])
-        self.network.advance(5)
-        self.assertIn("'s2' has lost its data", two.transport.link_status("s1"))
-        self.assertIn("has lost its data, says 's1'", two.transport.link_status("s3"))
-        two.send("s3", vote(1))
-        self.network.run()
-        self.assertEqual(three.received, [])
-        # A server that is added again can connect to the members.
-        one.transport.set_peers([Contact("s2"), Contact("s3", "", 1)])
-        self.network.advance(2)
-        one.send("s2", vote(2))
-        self.network.run()
-        self.assertEqual(two.terms(), [2])

@@ -145,9 +145,9 @@ def test_an_active_version_of_the_machine_is_no_proof_that_all_know_elapsed_time
     assert taken[0].meta.elapsed_ms == 0
 
 
-def test_time_begins_although_a_founder_has_never_started():
+def test_time_begins_although_a_founder_has_never_had_an_entry():
     cluster = Cluster(machine=LeaseMachine)
-    cluster.start("s1", "s2")
+    cluster.start_without("s3")
     cluster.elect()
     take_lease(cluster)
     cluster.run(LEASE_S + 0.2)

@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import random
-import re
 
 import pytest
 from test_reconfiguration import decided, outcome
-from twisted.logger import capturedLogs, formatEvent
 
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
 from txraft.core.log import RUN_OVERHEAD_BYTES
-from txraft.core.messages import HardState
-from txraft.errors import OutdatedData
-from txraft.interfaces import CONNECTING, Identity, Recovered
-from txraft.node.node import MEET_FOUNDERS_S, raft_from_disk
-from txraft.node.settings import NodeSettings
+from txraft.node.identity import REDIAL_S
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
 
@@ -48,7 +42,7 @@ def put_in_empty_disk(cluster: Cluster, server_id: str) -> None:
     cluster.put_in(server_id, FakeDisk(random.Random(7)))
 
 
-def test_the_first_leader_writes_all_data_directory_ids_and_the_cluster_id_into_the_log():
+def test_all_servers_agree_on_the_data_directory_ids_and_the_cluster_id():
     cluster = running_cluster()
     assert pinned(cluster) == {
         tuple((server_id, cluster.node(server_id).identity.incarnation) for server_id in cluster.ids)
@@ -89,20 +83,12 @@ def test_members_start_again_after_the_configured_cluster_has_changed():
     assert written == [3]
 
 
-def test_a_new_member_without_entries_ignores_that_it_is_configured_as_a_founder():
-    """Otherwise it would write a first entry of its own."""
-    joined = Identity("c.0.0a0b0c0d", "s4", 4)
-    settings = NodeSettings(server_id="s4", bootstrap=("s4",), cluster_id="another")
-    raft = raft_from_disk(settings, settings.for_core(), random.Random(1), Recovered(joined, HardState(1, None), []))
-    assert (raft.log.last_index, raft.is_founder) == (0, False)
-
-
-def test_writing_the_ids_does_not_delay_a_change_of_the_membership():
-    cluster = Cluster(seed=3, passive=1)
-    cluster.start("s1", "s2", "s4")
+def test_writing_a_learners_id_does_not_delay_a_change_of_the_membership():
+    cluster = Cluster(seed=3, passive=2)
+    cluster.start("s1", "s2", "s3", "s4")
     leader = cluster.elect()
-    cluster.run(1)
-    cluster.start("s3")
+    decided(cluster, leader, Change(learners=("s5",)))
+    cluster.start("s5")
     assert cluster.run_until(lambda: leader.raft.commit_index < leader.raft.memberships.current_index, 5)
     assert decided(cluster, leader, Change(voters=("s4",))).voters == ("s1", "s2", "s3", "s4")
 
@@ -224,53 +210,13 @@ def test_two_wiped_founders_found_no_new_cluster_while_the_third_is_reachable():
     assert [len(cluster.servers[server_id].machine.commands) for server_id in cluster.ids] == [2, 0, 0]
 
 
-def test_a_wiped_server_that_founded_its_cluster_alone_founds_no_new_one():
-    """Its clients would find an empty cluster there, and write to it."""
-    cluster = running_cluster(seed=7, size=1, passive=2)
-    decided(cluster, cluster.leader(), Change(voters=("s2", "s3")))
-    cluster.crash("s1")
-    leader = cluster.elect()
-    put_in_empty_disk(cluster, "s1")
-    wiped = cluster.node("s1")
-    cluster.run(5)
-    assert isinstance(wiped.failure, OutdatedData)
-    assert re.search("s[23] belongs to the cluster that s1 founded, so s1 has lost its data", str(wiped.failure))
-    assert wiped.raft.term == 1
-    assert cluster.leader() is leader
-
-
 def test_a_server_founds_a_cluster_alone_only_when_an_older_one_had_time_to_connect():
     cluster = Cluster(seed=1, size=1)
     cluster.start()
-    cluster.run(MEET_FOUNDERS_S - 0.1)
+    cluster.run(REDIAL_S - 0.1)
     assert cluster.leader() is None
     cluster.run(1)
     assert cluster.leader() is not None
-
-
-def test_founders_wait_a_moment_for_the_answer_of_each_other():
-    """The third one may have the data that the others have lost, and be busy."""
-    cluster = Cluster(seed=1)
-    cluster.start("s1", "s2")
-    for server_id in ("s1", "s2"):
-        cluster.servers[server_id].transport.link_status = {"s3": CONNECTING}.get
-    cluster.run(MEET_FOUNDERS_S - 0.1)
-    assert {node.raft.role.name for node in cluster.running()} == {"follower"}
-    assert cluster.leader() is None
-    cluster.run(1)
-    assert cluster.leader() is not None
-
-
-def test_founders_that_miss_another_one_warn_that_the_new_cluster_is_empty():
-    """If the third one was only down, it may be the last server with data."""
-    for started, warnings in ((("s1", "s2"), 1), (("s1", "s2", "s3"), 0)):
-        cluster = Cluster(seed=1)
-        with capturedLogs() as events:
-            cluster.start(*started)
-            cluster.run(2)
-        found = [formatEvent(event) for event in events if "founded" in (event["log_format"] or "")]
-        assert len(found) == warnings
-        assert all("empty cluster without s3, which didn't answer" in warning for warning in found)
 
 
 def test_a_member_that_moved_is_reached_at_its_new_address_and_keeps_its_role():

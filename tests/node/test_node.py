@@ -285,10 +285,10 @@ class Ends(SynchronousTestCase):
         self.assertEqual(good.value, 1)
         self.assertIsInstance(bad.value, OutcomeUnknown)
         self.assertIsInstance(failed.value, MachineError)
-        self.assertIn("raised ZeroDivisionError at entry 5", str(failed.value))
+        self.assertIn("raised ZeroDivisionError at entry 4", str(failed.value))
         self.assertNotIn("planted", str(bad.value), "its message may contain a payload")
         self.assertTrue(isinstance(read.value, Stopped) or read.value == 1)
-        self.assertEqual(node.raft.applied_index if node.raft else 0, 4)
+        self.assertEqual(node.raft.applied_index if node.raft else 0, 3)
         [logged] = self.flushLoggedErrors(ZeroDivisionError)
         self.assertIn("in apply", logged.getTraceback())
 
@@ -301,7 +301,7 @@ class Ends(SynchronousTestCase):
         outcome = Outcome(node.propose_many([b"a", b"b"]))
         cluster.run(0.1)
         self.assertIsInstance(outcome.value, OutcomeUnknown)
-        self.assertIn("one result for each command at entries 4 to 5", str(node.failure))
+        self.assertIn("one result for each command at entries 3 to 4", str(node.failure))
         self.flushLoggedErrors(MachineError)
 
     def test_a_broken_invariant_stops_the_server(self) -> None:
@@ -363,16 +363,19 @@ class Status(SynchronousTestCase):
         Outcome(leader.propose(b"x"))
         cluster.run(1)
         status = leader.status()
-        self.assertEqual((status.role, status.commit_index, status.applied_index), ("leader", 4, 4))
+        self.assertEqual((status.role, status.commit_index, status.applied_index), ("leader", 3, 3))
         self.assertEqual(
-            [(m.server_id, m.match_index, m.lag) for m in status.members], [(s, 4, 0) for s in cluster.ids]
+            [(m.server_id, m.match_index, m.lag) for m in status.members], [(s, 3, 0) for s in cluster.ids]
         )
         self.assertEqual(status.waiting_for, ())
         self.assertFalse(status.storage.unsafe)
 
     def test_the_status_says_what_holds_the_server_up(self) -> None:
         cluster = Cluster(seed=1)
-        cluster.start("s1")
+        cluster.start()
+        cluster.run(0.1)
+        cluster.crash("s2")
+        cluster.crash("s3")
         cluster.run(1)
         [sentence] = cluster.node("s1").status().waiting_for
         self.assertIn("A leader needs 2 of 3 votes. This server campaigns. No answer from s2, s3.", sentence)

@@ -33,18 +33,18 @@ class LeadershipLost(SynchronousTestCase):
         lost = Outcome(old.propose(b"lost"))
         cluster.network.partition([name], others)
         cluster.run(0.02)
-        self.assertEqual(old.raft.log.command(4), b"lost")
+        self.assertEqual(old.raft.log.command(3), b"lost")
         cluster.pause(name)
         cluster.run_until(lambda: cluster.leader() not in (None, old), 5)
         new = cluster.elect()
         term, log, commit_index = new.raft.term, new.raft.log, new.raft.commit_index
-        entries = AppendEntries(term, 3, log.term(3), 3, 0, log.slice(4, 1000))
+        entries = AppendEntries(term, 2, log.term(2), 2, 0, log.slice(3, 1000))
         heartbeat = AppendEntries(term, log.last_index, term, commit_index, 0, LogSlice(log.last_index + 1))
         old._receive(new.settings.server_id, [entries, heartbeat])
-        self.assertEqual(old.raft.commit_index, 4)
+        self.assertEqual(old.raft.commit_index, 3)
         cluster.resume(name)
         cluster.run(1)
-        self.assertEqual(old.raft.log.command(4), b"", "a no-op is there now")
+        self.assertEqual(old.raft.log.command(3), b"", "a no-op is there now")
         self.assertIsInstance(lost.value, OutcomeUnknown)
 
     def test_a_leader_with_a_hanging_disk_fails_pending_requests_when_it_steps_down(self) -> None:
@@ -55,7 +55,7 @@ class LeadershipLost(SynchronousTestCase):
         cluster.run(0.1)
         read = Outcome(old.read(b""))
         cluster.run(0.1)
-        self.assertEqual((old.raft.commit_index, proposed.fired, read.fired), (4, [], []))
+        self.assertEqual((old.raft.commit_index, proposed.fired, read.fired), (3, [], []))
         cluster.run(5)
         self.assertIsInstance(proposed.value, OutcomeUnknown)
         self.assertIsInstance(read.value, NotLeader)
@@ -201,7 +201,7 @@ class Commands(SynchronousTestCase):
             self.assertRaises(TypeError, node.propose, command)
             self.assertRaises(TypeError, node.propose_many, [b"x", command])
         cluster.run(0.1)
-        self.assertEqual((node.raft.log.last_index, node.failure), (3, None))
+        self.assertEqual((node.raft.log.last_index, node.failure), (2, None))
 
     def test_neither_the_log_nor_the_status_shows_a_payload(self) -> None:
         """T14, original 32: whether it is refused, applied or lost, and when the server fails."""
@@ -250,4 +250,4 @@ class Commands(SynchronousTestCase):
         cluster.run(1)
         for server in cluster.servers.values():
             log = server.node.raft.log
-            self.assertEqual([log.command(index) for index in (4, 5, 6)], [b"a", b"b", b"c"])
+            self.assertEqual([log.command(index) for index in (3, 4, 5)], [b"a", b"b", b"c"])

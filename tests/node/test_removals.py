@@ -1,5 +1,5 @@
 """
-Removals that once broke a safety check, as scripts. docs/removals.md explains each of them.
+Removals that once broke a safety check, as scripts. docs/identity.md has the rules.
 
 The cluster checks all invariants after each event, so a script can also fail between its assertions.
 """
@@ -10,9 +10,6 @@ import pytest
 from test_reconfiguration import decided, outcome
 
 from txraft.core.change import Change
-from txraft.core.errors import InvariantBroken
-from txraft.core.messages import RefusalReason
-from txraft.core.raft import Raft
 from txraft.errors import NotLeader
 from txraft.node import RaftNode
 from txraft.testing.cluster import Cluster
@@ -80,10 +77,12 @@ def removed_founder_meets_wiped_server() -> tuple[Cluster, RaftNode, str]:
     """
     Return a cluster, its leader, and the id of a wiped server. The wiped server and s3 can't reach the leader.
 
-    s3 was removed before its first start, together with the wiped server. By the log of s3, these two are a majority.
+    s3 was removed while it had only entry 1, together with the wiped server. By its log, these two are a majority.
     """
     cluster = Cluster(seed=3, size=3)
-    cluster.start("s1", "s2")
+    cluster.start()
+    cluster.run(0.1)
+    cluster.crash("s3")
     leader = cluster.elect()
     cluster.run(1)
     [wiped] = {"s1", "s2"} - {leader.settings.server_id}
@@ -99,19 +98,9 @@ def test_a_removed_founder_is_not_elected_with_the_vote_of_a_wiped_server():
     cluster, leader, wiped = removed_founder_meets_wiped_server()
     cluster.run(10)
     assert leaders(cluster) == [leader]
-    assert cluster.node("s3").raft.role.refusals[wiped].reason is RefusalReason.NO_VOTE
+    assert cluster.node(wiped).raft.voted_for is None
     cluster.network.heal()
     assert decided(cluster, leader, Change(voters=(wiped,))).voters == ("s1", "s2")
-
-
-def test_the_check_notices_before_any_election_if_a_wiped_server_would_vote(monkeypatch):
-    monkeypatch.setattr(Raft, "has_vote", True)
-    cluster, leader, wiped = removed_founder_meets_wiped_server()
-    cluster.network.partition([wiped], ["s3"])
-    cluster.run(5)
-    outcome(leader.propose(b"x"))
-    with pytest.raises(InvariantBroken, match=r"could be elected without: \('s3'"):
-        cluster.run(1)
 
 
 @pytest.mark.parametrize("waits_s", [0.0, 20.0])
@@ -162,13 +151,13 @@ def test_a_wiped_founder_that_restarts_while_it_catches_up_is_not_elected():
     cluster.crash(wiped, "none")
     cluster.network.partition([wiped, behind], [leader.settings.server_id, "s4"])
     cluster.start(wiped, behind)
-    assert cluster.node(wiped).raft.is_disowned
+    assert "names another data directory" in "".join(cluster.node(wiped).status().waiting_for)
     cluster.run(10)
     assert leaders(cluster) == [leader]
 
 
 def test_wiped_founders_that_are_being_added_elect_no_leader_while_the_cluster_has_none():
-    """M16: the remaining founder accepts them, since it expects new disks. It knows the epoch, and they don't."""
+    """M16: the remaining founder accepts them, since it expects new disks. It has data, and they don't."""
     cluster = Cluster(seed=5, size=3, passive=1)
     cluster.start()
     leader = cluster.elect()
@@ -186,26 +175,4 @@ def test_wiped_founders_that_are_being_added_elect_no_leader_while_the_cluster_h
     cluster.start(*removed)
     cluster.run(10)
     assert leaders(cluster) == []
-    assert "the cluster exists already" in "".join(cluster.node(removed[0]).status().waiting_for)
-
-
-def test_a_founder_that_is_told_of_its_lost_data_gives_no_vote_to_a_server_that_never_met_it():
-    """M11: the second founder has been down since before s3 first started. So it would count any disk of s3."""
-    cluster = Cluster(seed=5, size=3)
-    cluster.start("s1", "s2")
-    leader = cluster.elect()
-    cluster.run(1)
-    [behind] = {"s1", "s2"} - {leader.settings.server_id}
-    cluster.crash(behind)
-    cluster.start("s3")
-    cluster.run(3)
-    written = outcome(cluster.elect().propose(b"x"))
-    assert cluster.run_until(lambda: written == [1])
-    cluster.crash("s3")
-    cluster.wipe("s3")
-    cluster.start("s3")
-    cluster.run(3)
-    cluster.network.partition([leader.settings.server_id], [behind])
-    cluster.start(behind)
-    cluster.run(10)
-    assert leaders(cluster) == []
+    assert "has data" in "".join(cluster.node(removed[0]).status().waiting_for)

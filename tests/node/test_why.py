@@ -297,23 +297,16 @@ def test_passive_removed_learning_and_stopped_servers_say_what_they_are():
     assert why(cluster.node("s4")) == "This server is not running."
 
 
-@pytest.mark.parametrize(
-    ("name", "value", "reason"),
-    [
-        ("is_restored", False, "its state machine is not restored yet"),
-        ("incarnation", 0, "its log does not say yet that {} has this data directory"),
-    ],
-)
-def test_a_voter_that_can_not_campaign_says_why_and_names_the_servers_that_it_asks(name, value, reason):
+def test_a_voter_that_can_not_campaign_says_why_and_names_the_servers_that_it_asks():
     cluster, leader, others = started()
     silent, waiting = others
     raft = cluster.node(waiting).raft
-    setattr(raft, name, value)
+    raft.is_restored = False
     for server_id in (leader.settings.server_id, silent):
         cluster.crash(server_id)
     assert cluster.run_until(lambda: raft.leader_id is None)
     asked = ", ".join(server_id for server_id in cluster.ids if server_id != waiting)
-    sentence = f"This server can't campaign: {reason.format(waiting)}. It asks {asked}."
+    sentence = f"This server can't campaign: its state machine is not restored yet. It asks {asked}."
     assert sentence in why(cluster.node(waiting))
 
 

@@ -25,30 +25,32 @@ from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, HardState, Message
 from txraft.interfaces import Identity, ITransport, Recovered, Snapshot
 from txraft.net.handshake import Registry
-from txraft.node.membership import contacts, contacts_key, known_cluster_id
+from txraft.node.identity import first_membership, known_cluster_id
+from txraft.node.membership import contacts, contacts_key
 from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
 
 SETTINGS = replace(core_text.SETTINGS, catch_up_rounds=20)
 ELECTION_TICKS = SETTINGS.max_election_ticks
 TICK_MS = 50
-CLUSTER_NAME = "cores"
 
 
 class Server:
     """
     One process of a server, from its start to its crash. The next process of the server is another object.
 
-    :ivar founders: the servers that found the cluster, if this is one of them; otherwise empty.
+    :param founders: the servers of entry 1, if this server writes that entry now; otherwise empty.
     :ivar snapshot: the newest snapshot on this server's disk, or None.
     :ivar transfers: the snapshots that this server is sending, by receiver.
     """
 
-    def __init__(self, disk: Recovered, founders: Sequence[str], rng: random.Random) -> None:
+    def __init__(self, disk: Recovered, rng: random.Random, founders: Sequence[Identity] = ()) -> None:
         self.server_id = disk.identity.server_id
-        self.founders = tuple(founders)
-        settings = NodeSettings(server_id=self.server_id, bootstrap=self.founders, cluster_id=CLUSTER_NAME)
-        self.raft = raft_from_disk(settings, SETTINGS, rng, disk)
+        self.raft = raft_from_disk(NodeSettings(server_id=self.server_id), SETTINGS, rng, disk)
+        if founders:
+            self.raft.bootstrap(first_membership(founders))
+            self.raft.ready()
+            self.raft.persisted()
         self.raft.restored()
         self.snapshot = disk.snapshot
         self.transfers: dict[str, Snapshot] = {}
@@ -160,8 +162,14 @@ class Cluster:
         self._directories = 0
         self._event_count = 0
         self._events: list[tuple[int, float, int, Callable[[], None]]] = []
-        founding = self.ids[:founders]
-        self.servers = {name: self._new(name, founding if name in founding else ()) for name in self.ids}
+        disks = [self._empty_disk(name) for name in self.ids]
+        listed = [disk.identity for disk in disks[:founders]]
+        # A listed server may crash before it has written entry 1. It has a vote nevertheless.
+        writers = listed[: rng.choice((founders, rng.randint(1, founders)))]
+        self.servers = {
+            name: Server(disk, self._new_rng(), listed if disk.identity in writers else ())
+            for name, disk in zip(self.ids, disks, strict=True)
+        }
 
     # -- looking
 
@@ -218,13 +226,13 @@ class Cluster:
         """Start a server that is down, from what the crash left or from `disk`."""
         last = self.servers[server_id]
         if not last.is_up:
-            self._begin(Server(disk or last.disk(), last.founders, self._new_rng()))
+            self._begin(Server(disk or last.disk(), self._new_rng()))
 
     def wipe(self, server_id: str) -> None:
-        """Restart a server with an empty disk. Its operator has also removed the founders from its configuration."""
+        """Restart a server with an empty disk."""
         self.crash(server_id)
         self.invariants.note_wipe(server_id)
-        self._begin(self._new(server_id, ()))
+        self._begin(Server(self._empty_disk(server_id), self._new_rng()))
 
     def raise_term(self, server_id: str) -> None:
         """Restart a server as if it had campaigned in a later term than all others."""
@@ -243,10 +251,9 @@ class Cluster:
         for server_id in self.ids:
             self.start(server_id)
 
-    def _new(self, server_id: str, founders: Sequence[str]) -> Server:
+    def _empty_disk(self, server_id: str) -> Recovered:
         self._directories += 1
-        identity = Identity(CLUSTER_NAME if founders else "", server_id, self._directories)
-        return Server(Recovered(identity, HardState(), ()), founders, self._new_rng())
+        return Recovered(Identity("", server_id, self._directories), HardState(), ())
 
     def _new_rng(self) -> random.Random:
         return random.Random(self.rng.getrandbits(64))

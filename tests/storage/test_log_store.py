@@ -360,13 +360,6 @@ def test_another_servers_directory_is_refused_and_both_are_named(server, cluster
         server.open(server_id="s2", cluster_id=cluster_id)
 
 
-def test_a_founder_without_a_leader_does_not_change_to_another_cluster(server):
-    server.open(cluster_id="c")
-    server.close()
-    with pytest.raises(StorageError, match=r"core_map: .*never heard of a leader.*Restore the two keys"):
-        server.open(cluster_id="d")
-
-
 def test_a_member_ignores_which_cluster_is_configured(server):
     """The configured id follows from the first members, and these may have been removed since."""
     identity = server.open(cluster_id="c").identity

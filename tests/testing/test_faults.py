@@ -240,6 +240,8 @@ def test_a_pre_candidate_is_crowned():
     heir = next(server_id for server_id in cluster.ids if server_id != leader_id)
     faults.carry_out(Action(0, "ambush", ("new-pre-candidate", "crown", "20", "1")))
     cluster.network.cut(leader_id, heir)
+    # A pre-candidate ignores TimeoutNow. This entry makes it a follower first.
+    cluster.node(leader_id).propose(b"x")
     assert cluster.run_until(lambda: faults.counts["ambush crown"], 5)
     assert cluster.run_until(lambda: cluster.node(heir).raft.role.name == "leader", 1)
 

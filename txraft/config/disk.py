@@ -28,7 +28,7 @@ def make_store(config: Config, writer: IWriter, snapshot_writer: IWriter, machin
         log_file=config.log_file,
         core_map_file=config.core_map_file,
         server_id=config.server_id,
-        cluster_id=config.cluster_id,
+        cluster_id="",
         segment_bytes=config.log_segment_bytes,
         fsync=config.fsync,
         files=files,

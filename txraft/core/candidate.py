@@ -41,8 +41,8 @@ class _Campaign(Role):
         self.elapsed_ticks = 0
         self.timeout_ticks = raft.election_timeout()
 
-    def request(self) -> PreVote | RequestVote:
-        """Return the request to send to the other servers."""
+    def request(self, receiver: str) -> PreVote | RequestVote:
+        """Return the request to send to another server."""
         raise NotImplementedError
 
     def won(self) -> None:
@@ -62,7 +62,7 @@ class _Campaign(Role):
         """Send the request to every server that hasn't answered it yet."""
         for server_id in self.receivers():
             if server_id not in self.votes:
-                self.raft.send(server_id, self.request())
+                self.raft.send(server_id, self.request(server_id))
 
     def tick(self) -> None:
         self.elapsed_ticks += 1
@@ -101,8 +101,8 @@ class PreCandidate(_Campaign):
         self.send_requests()
         self.count(self.raft.server_id, granted=True)
 
-    def request(self) -> PreVote:
-        return pre_vote(self.raft)
+    def request(self, receiver: str) -> PreVote:
+        return pre_vote(self.raft, receiver)
 
     def receivers(self) -> list[str]:
         """Return `pre_vote_receivers`. The answer of a server that isn't a voter doesn't count."""
@@ -168,9 +168,9 @@ class Candidate(_Campaign):
     def _misses_promised_vote(self) -> bool:
         return any(self._promises.get(voter) and voter not in self.votes for voter in self.receivers())
 
-    def request(self) -> RequestVote:
-        raft = self.raft
-        return RequestVote(raft.term, raft.log.last_index, raft.log.last_term, self._told_by_leader)
+    def request(self, receiver: str) -> RequestVote:
+        raft, incarnation = self.raft, self.raft.membership.incarnation(receiver)
+        return RequestVote(raft.term, raft.log.last_index, raft.log.last_term, self._told_by_leader, incarnation)
 
     def won(self) -> None:
         self.raft.become_leader()
@@ -206,9 +206,10 @@ def pre_vote_receivers(raft: Raft) -> list[str]:
     return [*voters, *(named for named in named_servers(raft) if named not in voters)]
 
 
-def pre_vote(raft: Raft) -> PreVote:
+def pre_vote(raft: Raft, receiver: str) -> PreVote:
     """Return the request for a pre-vote. It also tells a leader that this server doesn't hear it."""
-    return PreVote(raft.term + 1, raft.pre_vote_round, raft.log.last_index, raft.log.last_term)
+    incarnation = raft.membership.incarnation(receiver)
+    return PreVote(raft.term + 1, raft.pre_vote_round, raft.log.last_index, raft.log.last_term, incarnation)
 
 
 def reported_leaders(raft: Raft) -> tuple[str, ...]:

@@ -19,7 +19,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from txraft.core import cluster_id
 from txraft.core.membership import Membership
 from txraft.core.messages import TimeoutNow
 from txraft.core.progress import Progress, ReplicationState
@@ -334,7 +333,7 @@ class Reconfiguration:
 
     def identify(self) -> None:
         """
-        Write newly known data directory ids into the log and, in a new cluster, the cluster's epoch.
+        Write newly known data directory ids into the log, such as that of a new learner.
 
         No server's role changes by that, so it is possible during a change.
         """
@@ -342,9 +341,6 @@ class Reconfiguration:
         if not raft.incarnation:
             return
         membership = identified(raft.membership, raft.incarnations)
-        if not cluster_id.has_epoch(membership.cluster_id):
-            epoch = cluster_id.first_epoch(membership.cluster_id, raft.rng.getrandbits(32))
-            membership = dataclasses.replace(membership, cluster_id=epoch)
         if membership != raft.membership:
             self._append(membership)
 
@@ -439,7 +435,7 @@ class Reconfiguration:
         election_ticks = raft.settings.max_election_ticks
         for server_id, catch_up in self.catching_up.items():
             catch_up.advance(progress[server_id].match_index, raft.log.last_index, election_ticks)
-        # A voter's data directory id must be in the log: see `Raft.has_vote`.
+        # A voter's data directory id must be in the log: see `Raft.may_vote`.
         known = raft.incarnations if raft.incarnation else self.catching_up
         slow = [
             server_id

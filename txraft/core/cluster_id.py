@@ -1,16 +1,17 @@
 """
-Cluster ids. They keep servers of different clusters apart, even if both have the same name.
+Cluster ids. They keep servers of different clusters apart. See `docs/identity.md`.
 
-raft.conf gives a cluster its name. The first leader appends an epoch to it: `NAME.NUMBER.RANDOM`. NUMBER counts the
-recoveries by `raftctl recover`, each of which begins another epoch. Every member stores the whole id.
+An id is `NAME.NUMBER.SUFFIX`; the last two parts are its epoch. A new cluster's id is a digest of the data directories
+in its first entry. A restore draws a new id. A recovery keeps NAME, counts NUMBER up, and draws SUFFIX.
 
-So two clusters that were created with one name never mix. Servers that a recovery has left out can't come back. And a
-server whose disk was wiped knows only the name, which distinguishes it from a member.
+Releases before 0.3 derived NAME from raft.conf, and the first leader drew the epoch. Their servers may have NAME alone.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
+from collections.abc import Iterable
 from functools import lru_cache
 
 _EPOCH = re.compile(r"(.*)\.(\d+)\.[0-9a-f]{8}", re.DOTALL)
@@ -23,7 +24,7 @@ def _parsed(cluster_id: str) -> re.Match[str] | None:
 
 
 def name_of(cluster_id: str) -> str:
-    """Return the cluster's name, as in raft.conf."""
+    """Return the part of an id that recoveries keep."""
     found = _parsed(cluster_id)
     return found[1] if found else cluster_id
 
@@ -39,8 +40,15 @@ def recoveries(cluster_id: str) -> int:
     return int(found[2]) if found else 0
 
 
+def of_directories(incarnations: Iterable[tuple[str, int]]) -> str:
+    """Return the id of the cluster whose first entry has these pairs of server id and data directory id."""
+    text = "\n".join(f"{server_id} {incarnation}" for server_id, incarnation in sorted(incarnations))
+    digest = hashlib.blake2b(text.encode(), digest_size=20).hexdigest()
+    return f"{digest[:32]}.0.{digest[32:]}"
+
+
 def first_epoch(name: str, random_bits: int) -> str:
-    """Return the id of a new cluster. Only the lowest 32 of `random_bits` are used."""
+    """Return the id of a cluster that was never recovered. Only the lowest 32 of `random_bits` are used."""
     return f"{name}.0.{random_bits & 0xFFFFFFFF:08x}"
 
 

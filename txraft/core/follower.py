@@ -93,7 +93,7 @@ class Follower(Role):
             raft.last_election = None
             raft.become_follower(raft.term, None)
         for server_id in pre_vote_receivers(raft):
-            raft.send(server_id, pre_vote(raft))
+            raft.send(server_id, pre_vote(raft, server_id))
 
     def on_pre_vote_response(self, sender: str, message: PreVoteResponse) -> None:
         """Note the refusal, which may name a leader."""

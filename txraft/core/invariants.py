@@ -377,6 +377,11 @@ class ClusterInvariants:
         """The number of terms that had a leader."""
         return len(self._leaders)
 
+    @property
+    def has_committed(self) -> bool:
+        """Whether any entry was committed."""
+        return len(self._committed) > 1
+
     def possible_memberships(self, rafts: Iterable[Raft]) -> list[Membership]:
         """Return the newest committed membership, and all that may be committed after it."""
         index, committed = self._configurations[-1]
@@ -448,7 +453,8 @@ class ClusterInvariants:
     def _check_term(self, rafts: Mapping[str, Raft]) -> None:
         """Check that the first server in a new term has voted for itself, as a candidate does."""
         if self._term is None:
-            self._term = max((raft.term for raft in rafts.values()), default=0)
+            # Term 1 is that of the first entry, and has no election.
+            self._term = max([1, *(raft.term for raft in rafts.values())])
         for raft in rafts.values():
             if raft.term > self._term:
                 require(raft.voted_for == raft.server_id, "a term without a candidate", raft.server_id, raft.term)
@@ -655,28 +661,36 @@ class ClusterInvariants:
             if candidate.log.term(index) == term:
                 continue
             # The server may restart first, and forget what is committed.
-            if not isinstance(candidate.role, (PreCandidate, Candidate)) and not candidate.may_campaign_with(0):
+            if not isinstance(candidate.role, (PreCandidate, Candidate)) and not _was_ever_voter(candidate):
                 continue
             log = (candidate.log.last_term, candidate.log.last_index)
             votes = {
-                voter.server_id: voter is candidate or (_has_vote(voter, candidate) and log >= _durable_end(voter))
+                voter.server_id: voter is candidate or (_counts(voter, candidate) and log >= _durable_end(voter))
                 for voter in rafts.values()
             }
             is_harmless = vote_result(candidate.membership, votes) is not VoteResult.WON
             require(is_harmless, "Leader Completeness: could be elected without", candidate.server_id, index, term)
 
 
-def _has_vote(voter: Raft, candidate: Raft) -> bool:
-    """
-    Return whether `voter` takes part in elections, and `candidate` would count its vote.
+def _was_ever_voter(raft: Raft) -> bool:
+    """Return whether any membership in a server's log has it as a voter, with its data directory."""
+    us = raft.server_id
+    return any(one.is_voter(us) and one.incarnation(us) == raft.incarnation for one in raft.memberships.since(0))
 
-    A server that was wiped and added again has another data directory id than old logs say. A candidate with such a log
-    ignores its answers: see `txraft.net.handshake`.
+
+def _counts(voter: Raft, candidate: Raft) -> bool:
     """
-    if voter.membership.members and not voter.memberships.at(voter.log.durable_index).members:
+    Return whether `voter` is the member that `candidate` means. A member is an id and a data directory.
+
+    Early logs of releases before 0.3 name no directory. Then the voter's own log must not show it to be another one.
+    """
+    us = voter.server_id
+    if named := candidate.membership.incarnation(us):
+        return named == voter.incarnation
+    if not voter.memberships.at(voter.log.durable_index).members:
         # The voter has no membership on disk yet. It refuses a shorter log now, and has no vote after a crash.
         return False
-    return voter.has_vote and candidate.membership.incarnation(voter.server_id) in (0, voter.incarnation)
+    return not voter.membership.is_voter(us) or voter.membership.incarnation(us) == voter.incarnation
 
 
 def _durable_end(raft: Raft) -> tuple[int, int]:

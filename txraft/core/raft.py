@@ -20,7 +20,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from txraft.core.candidate import Candidate, PreCandidate, reported_leaders
-from txraft.core.cluster_id import has_epoch
 from txraft.core.errors import InvalidMessage, InvariantBroken, NotLeading
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -144,9 +143,9 @@ class Raft:
 
     The log may begin before the snapshot's last entry, and never behind it.
 
-    `incarnation` is the id of this server's data directory; 0: data directories aren't told apart. `is_founder` says
-    whether this server writes the first entry of the log by itself. `is_restored` is false while the owner restores the
-    state machine from `snapshot`: until `restored` is called, this server doesn't campaign.
+    `incarnation` is the id of this server's data directory; 0: data directories aren't told apart. `is_restored` is
+    false while the owner restores the state machine from `snapshot`: until `restored` is called, this server doesn't
+    campaign.
     """
 
     holds_entries = False
@@ -171,7 +170,10 @@ class Raft:
     counts no more than the time that has passed. 0: nobody has begun to count.
     """
     _monotonic_ms = 0
-    _is_founded = False
+    may_have_lost_log = False
+    """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
+    expects_cluster = False
+    """This server is empty, but will probably be a member soon. So requests may wait for a leader."""
 
     def __init__(
         self,
@@ -182,14 +184,12 @@ class Raft:
         log: Log,
         snapshot: SnapshotMeta | None = None,
         incarnation: int = 0,
-        is_founder: bool = True,
         is_restored: bool = True,
     ) -> None:
         if hard_state.term < log.last_term:
             raise InvariantBroken(f"the log has term {log.last_term}, the stored term is {hard_state.term}")
         self.server_id = server_id
         self.incarnation = incarnation
-        self.is_founder = is_founder
         self.is_restored = is_restored
         self.incarnations: dict[str, int] = {}
         """Data directory ids by server id: this server's, and those of peers that completed a handshake."""
@@ -259,26 +259,24 @@ class Raft:
         """Whether the write in progress has taken `stalled_disk_ticks` or longer."""
         return self.write_age_ticks is not None and self.write_age_ticks >= self.settings.stalled_disk_ticks
 
-    @property
-    def is_disowned(self) -> bool:
+    def may_vote(self, asked_incarnation: int) -> bool:
         """
-        Whether the member with this server's id has another data directory.
+        Return whether this server may vote for a candidate whose log names this data directory for it; 0: none.
 
-        This server doesn't know what that one has acknowledged or voted for, and must not take its place.
+        A member is an id and a data directory. Another directory doesn't know what the member has acknowledged or voted
+        for, and must not take its place. The right one may vote even with an empty log: it has promised nothing.
         """
-        pinned = self.membership.incarnation(self.server_id)
-        return bool(pinned and self.incarnation) and pinned != self.incarnation
+        if not asked_incarnation:
+            return self.has_vote
+        return asked_incarnation == self.incarnation and not (self.may_have_lost_log and self.log.last_index == 0)
 
     @property
     def has_vote(self) -> bool:
         """
-        Whether this server may vote for others.
+        Whether this server has a vote by its own log.
 
-        A server whose log names no member at all has no vote: it is new, and no majority needs it before it has caught
-        up. A server with a new data directory has none either while its log names an earlier directory as the voter.
-        If such a server voted, a member that was removed, and has not heard of it, could be elected with the help of
-        servers that have forgotten what they had acknowledged. A server that its log doesn't name does vote: it may
-        be a voter by an entry that it has yet to receive. Thesis §4.2.2.
+        It has none while its log is empty, or names another data directory as the voter with its id. A server that its
+        log doesn't name does vote: it may be a voter by an entry that it has yet to receive. Thesis §4.2.2.
         """
         membership = self.membership
         if not membership.members:
@@ -293,31 +291,18 @@ class Raft:
         Voters do. So does a server whose removal is in its log and not committed. It may be the only one with that
         entry, and then no other server could be elected. Its own vote doesn't count. Thesis §4.2.2.
         """
-        return self.is_restored and self.may_campaign_with(self.commit_index)
-
-    def may_campaign_with(self, commit_index: int) -> bool:
-        """Return whether this server's log lets it campaign with this commit index. A restart lowers that index."""
-        if self.has_missed_founding:
-            return False
-        # A wiped founder looks like a voter of the first membership. It must not vote in place of its old disk.
-        return self.has_vote and any(map(self._is_this_voter_of, self.memberships.since(commit_index)))
-
-    @property
-    def has_missed_founding(self) -> bool:
-        """Whether the entry with the cluster's epoch is known to be committed, and this server's log lacks it."""
-        return self._is_founded and not has_epoch(self.membership.cluster_id)
+        is_voter = any(map(self._is_this_voter_of, self.memberships.since(self.commit_index)))
+        return self.is_restored and self.has_vote and is_voter
 
     def _is_this_voter_of(self, membership: Membership) -> bool:
         """
         Return whether this server, with its data directory, is a voter in `membership`.
 
-        A server that catches up meets old memberships, in which another data directory may have had its id. The first
-        memberships of a cluster have no data directory ids. Only a founder is a voter in those.
+        A server that catches up meets old memberships, in which another data directory may have had its id.
         """
         if not membership.is_voter(self.server_id):
             return False
-        pinned = membership.incarnation(self.server_id)
-        return pinned == self.incarnation or (not pinned and self.is_founder)
+        return membership.incarnation(self.server_id) == self.incarnation
 
     def leader(self) -> Leader:
         """
@@ -333,9 +318,9 @@ class Raft:
     # -- inputs
 
     def bootstrap(self, membership: Membership) -> None:
-        """Begin a new cluster with `membership`. All its servers do this, and write the same first entry."""
-        assert self.log.last_index == 0 and self.term <= 1, (self.log.last_index, self.term)
-        self.term = 1
+        """Write the first entry of a new cluster. Several of its servers may do so, since they write the same one."""
+        assert self.log.last_index == 0, self.log.last_index
+        self.term = max(self.term, 1)
         self.append(EntryKind.CONFIGURATION, [membership.encode()], term=1, time_ms=0)
 
     def introduce(self, incarnations: Mapping[str, int]) -> None:
@@ -349,20 +334,6 @@ class Raft:
         if isinstance(self.role, Leader):
             self.role.reconfiguration.forget_replaced(self.role.progress)
             self.role.reconfiguration.identify()
-
-    def set_founding(self, is_founded: bool, is_disowned: bool) -> None:
-        """
-        Say what handshakes have shown. Without that, a wiped founder behaves as at the cluster's first start.
-
-        :param is_founded: another member knows the cluster's epoch.
-        :param is_disowned: a member says that this server was removed or has lost its data. From then on, this server
-            has no vote until its log names its data directory.
-        """
-        could_campaign = self.may_campaign
-        self._is_founded = is_founded
-        self.is_founder = self.is_founder and not is_disowned
-        if could_campaign and not self.may_campaign and isinstance(self.role, PreCandidate | Candidate):
-            self.become_follower(self.term, None)
 
     def set_time(self, time_ms: int, monotonic_ms: int) -> None:
         """
@@ -703,7 +674,7 @@ class Raft:
         """
         role = self.role
         is_left = isinstance(role, Follower) and (role.leader_id is None or role.is_left)
-        return is_left and self.server_id not in self.membership.members
+        return is_left and self.server_id not in self.membership.members and not self.expects_cluster
 
     def hears_leader(self) -> bool:
         """Return whether this server leads, or has heard from its leader within the minimum election timeout."""

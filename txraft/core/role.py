@@ -119,7 +119,7 @@ class Role:
     def _refusal_in_any_term(self, message: PreVote | RequestVote) -> Refusal | None:
         """Return why this server votes for no server with such a log, or None if it may. Paper §5.4.1."""
         raft = self.raft
-        if not raft.has_vote:
+        if not raft.may_vote(message.voter_incarnation):
             return Refusal(RefusalReason.NO_VOTE)
         if not raft.is_up_to_date(message.last_log_index, message.last_log_term):
             self.outvotes = True

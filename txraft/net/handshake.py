@@ -35,7 +35,7 @@ _MAX_QUOTED = 80
 
 _VERSION = re.compile(r"[0-9A-Za-z.+!-]{1,40}")
 
-_REJOIN = "give it an empty data directory, remove `servers` from its raft.conf, and run `raftctl add`"
+_REJOIN = "give it an empty data directory, and run `raftctl add`"
 
 
 def quoted(text: str, max_length: int = _MAX_QUOTED) -> str:
@@ -47,9 +47,9 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
     """
     Return why this server refuses a peer, in a sentence that says what to do, or None if it accepts the peer.
 
-    A server accepts every server of its cluster's epoch, even an unknown one. It may be a voter that needs this
-    server's vote (thesis §4.2.1). If its data directory is new, it may have been removed and added again, and may lead.
-    A passive server, which has no cluster yet, accepts every server that has one: a new leader may continue to add it.
+    A server accepts every server of its cluster, even an unknown one. It may be a voter that needs this server's vote
+    (thesis §4.2.1). If its data directory is new, it may have been removed and added again, and may lead. An empty
+    server has nothing to protect. It accepts every server that has a cluster or wishes for one.
 
     The peer reads the sentence and may be a stranger. So the sentence must not name this server's cluster, and this
     server only if `_our_id` allows it.
@@ -75,17 +75,16 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
         return f"two servers have the id {we}: give each its own `server_id` in raft.conf"
     if not hello.server_id or len(hello.server_id) > MAX_SERVER_ID or not hello.server_id.isprintable():
         return f"{peer} is not a valid server id"
-    # A server without a cluster may have the beginning of a log. That may name data directories that were replaced.
-    is_of_our_epoch = has_epoch(hello.cluster_id) and us.cluster_id in ("", hello.cluster_id, name_of(hello.cluster_id))
-    is_taking_us_in = not us.cluster_id and bool(hello.cluster_id)
-    if hello.server_id not in peers and not is_of_our_epoch and not is_taking_us_in:
-        return _stranger(hello, us)
+    is_of_our_cluster = has_epoch(hello.cluster_id) and us.cluster_id in (hello.cluster_id, name_of(hello.cluster_id))
+    is_welcome = is_of_our_cluster or (not us.cluster_id and bool(hello.cluster_id or hello.wish))
+    if hello.server_id not in peers and not is_welcome:
+        return _stranger(hello)
     if is_other_machine(hello.machine, us.machine):
         return (
             f"{peer} runs the state machine {quoted(machine_name(hello.machine))}, but {we} runs "
             f"{quoted(machine_name(us.machine))}: set the same `state_machine` in raft.conf"
         )
-    if not is_of_our_epoch and is_another(hello, incarnations):
+    if not is_welcome and is_another(hello, incarnations):
         return f"{peer} has lost its data, or has another server's data: remove it from the cluster and add it again"
     return None
 
@@ -114,12 +113,10 @@ def is_another(hello: Hello, incarnations: Mapping[str, int]) -> bool:
     return incarnations.get(hello.server_id, hello.incarnation) != hello.incarnation
 
 
-def _stranger(hello: Hello, us: Identity) -> str:
-    peer, we = quoted(hello.server_id), quoted(us.server_id)
+def _stranger(hello: Hello) -> str:
+    peer = quoted(hello.server_id)
     if not hello.cluster_id:
         return f"{peer} is not a member of the cluster: run `raftctl add` to make it one"
-    if not has_epoch(us.cluster_id):
-        return f"{peer} is not in the `servers` of {we}: all founders need the same `servers` in raft.conf"
     # The peer knows only the cluster's name, so it may belong to another cluster of that name. Tell it nothing of ours.
     return (
         f"{peer} is not a member of the cluster. If it was removed, it may be stopped. To make it a member, {_REJOIN}"
@@ -130,22 +127,17 @@ def _other_cluster(hello: Hello, us: Identity) -> str:
     peer, we = quoted(hello.server_id), _our_name(hello, us)
     ours, theirs = us.cluster_id, hello.cluster_id
     clusters = f"{peer} belongs to cluster {quoted(theirs)}, but {we} belongs to another one"
-    if name_of(ours) != name_of(theirs):
-        return (
-            f"{clusters}. If they should not be connected, correct the address in raft.conf. "
-            f"To move a server to the other cluster, which deletes its data, {_REJOIN}"
-        )
-    if recoveries(ours) != recoveries(theirs):
+    if name_of(ours) == name_of(theirs) and recoveries(ours) != recoveries(theirs):
         outdated = peer if recoveries(theirs) < recoveries(ours) else we
         # A recovery by mistake must not make anyone delete the data of a healthy server.
         return (
             f"{clusters}. The cluster was recovered without {outdated}. "
             f"If that was intended, make it a member again: {_REJOIN}"
         )
-    # Neither server can tell which cluster has the acknowledged data. It may be ours that was founded by mistake.
+    # Neither server can tell which cluster has the acknowledged data.
     return (
-        f"{clusters}. The two were founded separately, perhaps because a founder lost its data. Find out which cluster "
-        f"has your data. Then, for each server of the other one: {_REJOIN}"
+        f"{clusters}. If they should not be connected, correct the address in raft.conf. Otherwise, find out which "
+        f"cluster has your data. Then, for each server of the other one: {_REJOIN}"
     )
 
 
@@ -158,10 +150,8 @@ class Registry:
     :ivar timing: the times that this server tells its peers.
     :ivar required_level: see `ITransport.require_level`.
     :ivar contacts: the peers, by server id.
-    :ivar disowned_by: the member that said that this server was removed or has lost its data; empty if none has. It
-        counts until this server belongs to an epoch again.
     :ivar refusal: which server refused this one last, and why; empty after a successful connection.
-    :ivar when_disowned: called when `disowned_by` is set, or when a claim was wrong: some links must be closed now.
+    :ivar claimed: see `ITransport.watch_claims`.
     :ivar start: this process's random id, and the term and last index that its disk had at its start. The id is 0 if
         it says nothing about its disk.
     :ivar acknowledged: see `ITransport.set_history`.
@@ -175,18 +165,13 @@ class Registry:
         self.timing = Timing()
         self.required_level = Level.V0_1
         self.contacts: dict[str, Contact] = {}
-        self.disowned_by = ""
         self.refusal = ""
-        self.when_disowned: Callable[[], None] = lambda: None
+        self.claimed: Callable[[str], None] = lambda claimant: None
         self.met: Callable[[], None] = lambda: None
         self.start = (0, 0, 0)
         self.acknowledged: Callable[[str, int], tuple[int, int]] = lambda server_id, incarnation: (0, 0)
         self.outdated: Callable[[str], None] = lambda reason: None
-        self._was_member = False
-        """Whether this server's log has named it as a member. A new server may know no members at all."""
         self._known: dict[str, Hello] = {}
-        self._claims: set[str] = set()
-        """The servers in `_known` that have only connected to this one. Anybody can say that it is one of them."""
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -200,7 +185,6 @@ class Registry:
         A server that was removed and added again counts as new, so its old data directory is forgotten, too.
         """
         by_id = {contact.server_id: contact for contact in contacts if contact.server_id != self.us.server_id}
-        self._was_member |= len(by_id) < len(contacts)
         before, self.contacts = self.contacts, dict(sorted(by_id.items()))
         pinned = self._pinned
         new = {server_id for server_id, contact in by_id.items() if _is_new(before.get(server_id), contact)}
@@ -233,14 +217,6 @@ class Registry:
     def refusal_of(self, hello: Hello) -> str | None:
         """Return why this server refuses a peer, or None if it accepts the peer."""
         refusal = refusal_of(hello, self.us, self.contacts, self.incarnations | self._pinned)
-        is_disowned = self.disowned_by and not has_epoch(self.us.cluster_id)
-        if refusal is None and is_disowned and not has_epoch(hello.cluster_id):
-            # Two founders that have both lost their data would elect a leader and start an empty cluster.
-            we = quoted(self.us.server_id)
-            return (
-                f"{we} was removed or has lost its data, says {self.disowned_by}. Remove {we} if it is still a member. "
-                f"Then {_REJOIN}. If you have deleted that whole cluster on purpose, restart {we}"
-            )
         if refusal is None and _identity(hello).level < self.required_level:
             release = self.required_level.release
             return (
@@ -279,13 +255,10 @@ class Registry:
 
         :param is_claim: the peer has connected to this server. False: it has answered at its own address.
         """
-        if not self.is_counted(hello.server_id, hello.incarnation):
+        # An empty server relies on no peer's directory yet. But anybody can connect and say that it is a listed server.
+        may_replace = not self.us.cluster_id and (bool(hello.cluster_id) or not is_claim)
+        if not (may_replace or self.is_counted(hello.server_id, hello.incarnation)):
             return
-        self._claims &= self._known.keys()
-        if not is_claim:
-            self._claims.discard(hello.server_id)
-        elif hello.server_id not in self._known:
-            self._claims.add(hello.server_id)
         self._known.pop(hello.server_id, None)
         self._known[hello.server_id] = hello
         strangers = [server_id for server_id in self._known if server_id not in self.contacts]
@@ -293,32 +266,10 @@ class Registry:
             del self._known[strangers[0]]
         self.met()
 
-    def expose_claim(self, hello: Hello) -> None:
-        """
-        Forget another data directory that somebody has claimed to be this server's, which answers at its own address.
-
-        Otherwise, one connection of a stranger could keep the founders from founding a cluster. Later, the replicated
-        log names the data directories.
-        """
-        is_founding = may_be_one(hello.cluster_id, self.us.cluster_id) and not has_epoch(self.us.cluster_id)
-        if is_founding and hello.server_id in self._claims and is_another(hello, self.incarnations):
-            self._claims.remove(hello.server_id)
-            self._known[hello.server_id] = hello
-            self.when_disowned()
-
     def learn_refusal(self, hello: Hello) -> None:
-        """
-        Remember that a peer refused this server.
-
-        If a member says that this server was removed or has lost its data, believe it, unless this server has an epoch.
-        """
+        """Remember that a peer refused this server."""
         peer = quoted(hello.server_id) if hello.server_id else "another server"
         self.refusal = f"{peer} says: {quoted(hello.refusal, MAX_SENTENCE)}"
-        is_one_of_us = hello.server_id in self.contacts and may_be_one(hello.cluster_id, self.us.cluster_id)
-        if hello.lost_data and is_one_of_us and not has_epoch(self.us.cluster_id) and not self.disowned_by:
-            self.disowned_by = quoted(hello.server_id)
-            self.when_disowned()
-            self.met()
         if hello.is_outdated and has_epoch(hello.cluster_id) and hello.cluster_id == self.us.cluster_id:
             self.outdated(self.refusal)
 
@@ -340,6 +291,7 @@ class Registry:
     def hello_to(self, receiver_id: str, role: int = ConnectionRole.MESSAGES) -> bytes:
         """Return the frame with this server's `Hello`. See `raft.proto`."""
         us, us_start, addresses = self.us, self.start, self.advertised
+        contact = self.contacts.get(receiver_id)
         hello = Hello(
             PROTOCOL_VERSION,
             us.cluster_id,
@@ -360,8 +312,17 @@ class Registry:
             knows_users=True,
             level=CURRENT,
             version=__version__,
+            wish="" if us.cluster_id else us.wish or "",
+            receiver_incarnation=contact.incarnation if contact is not None else 0,
         )
         return frame(encode_hello(hello))
+
+    def note_claim(self, hello: Hello) -> None:
+        """Report a refused peer whose cluster has this server as a member, with another data directory."""
+        us = self.us
+        is_for_another = hello.receiver_id == us.server_id and hello.receiver_incarnation not in (0, us.incarnation)
+        if is_for_another and not may_be_one(hello.cluster_id, us.cluster_id):
+            self.claimed(quoted(hello.server_id))
 
     def refuse(self, hello: Hello, refusal: str) -> bytes:
         """Return the frame that refuses a peer. It may be a stranger, so it learns nothing else about this server."""
@@ -374,23 +335,20 @@ class Registry:
             receiver_id=hello.server_id[:_MAX_QUOTED],
             incarnation=0,
             refusal=refusal,
-            lost_data=self._disowns(hello),
+            lost_data=self._is_old_founder_without_place(hello),
             role=hello.role,
             is_outdated=is_outdated,
         )
         return frame(encode_hello(answer))
 
-    def _disowns(self, hello: Hello) -> bool:
-        """Return whether a refused peer has lost its data or was removed, so that it must not found a cluster."""
-        ours = self.us.cluster_id
-        if has_epoch(ours) and hello.cluster_id == name_of(ours) and hello.server_id not in self.contacts:
-            # A removed founder. The membership no longer names its data directory.
-            return self._was_member
-        return (
-            may_be_one(hello.cluster_id, ours)
-            and hello.server_id not in self._claims
-            and not self.is_counted(hello.server_id, hello.incarnation)
-        )
+    def _is_old_founder_without_place(self, hello: Hello) -> bool:
+        """
+        Return whether a refused peer runs a release before 0.3, and was wiped or removed.
+
+        Unless it is told so, such a server votes as it did at the cluster's first start.
+        """
+        has_place = hello.server_id in self.contacts and self.is_counted(hello.server_id, hello.incarnation)
+        return has_epoch(self.us.cluster_id) and hello.cluster_id == name_of(self.us.cluster_id) and not has_place
 
 
 def _identity(hello: Hello) -> Identity:
@@ -398,7 +356,14 @@ def _identity(hello: Hello) -> Identity:
     # The version is shown to operators. Earlier releases state none, but their level tells it.
     version = hello.version if _VERSION.fullmatch(hello.version) else level.release
     return Identity(
-        hello.cluster_id, hello.server_id, hello.incarnation, hello.machine, hello.knows_users, level, version
+        hello.cluster_id,
+        hello.server_id,
+        hello.incarnation,
+        hello.machine,
+        hello.knows_users,
+        level,
+        version,
+        hello.wish,
     )
 
 

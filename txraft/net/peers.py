@@ -84,6 +84,8 @@ _CONFIRMATION = b"confirmed"
 
 _NOT_A_MEMBER = "no longer a member of this cluster"
 
+_HAS_JOINED = "connecting again, since this server now belongs to a cluster"
+
 ReceiveMessages = Callable[[str, list[Message | ClientMessage]], None]
 
 
@@ -100,6 +102,8 @@ class PeerTransport:
     :param snapshot_bandwidth: bytes per second for each snapshot that is sent; 0 for no limit.
     :param handshake_s: a peer that has accepted a connection must answer within this time, or it is dialled again.
     """
+
+    is_disowned = False
 
     def __init__(
         self,
@@ -122,7 +126,6 @@ class PeerTransport:
         self._handshake_s = handshake_s
         self._transfers: dict[SnapshotTransfer, None] = {}
         self._registry = Registry()
-        self._registry.when_disowned = self._recheck_links
         self._logger = LinkLogger()
         self._acceptor: Acceptor | None = None
         self._port: IListeningPort | None = None
@@ -193,7 +196,19 @@ class PeerTransport:
 
     def join(self, cluster_id: str) -> None:
         """See `ITransport`."""
-        self._registry.us = attrs.evolve(self._registry.us, cluster_id=cluster_id)
+        before, self._registry.us = self._registry.us, attrs.evolve(self._registry.us, cluster_id=cluster_id)
+        if before.cluster_id or self._acceptor is None:
+            return
+        # Other servers take this one for empty, and it has accepted servers of any cluster.
+        for link in self._acceptor.open_links():
+            if link.hello is not None and link.hello.cluster_id != cluster_id:
+                link.close(_HAS_JOINED)
+        for _, peer in sorted(self._peers.items()):
+            peer.redial_unless_in(cluster_id)
+
+    def watch_claims(self, claimed: Callable[[str], None]) -> None:
+        """See `ITransport`."""
+        self._registry.claimed = claimed
 
     def set_timing(self, timing: Timing) -> None:
         """See `ITransport`."""
@@ -261,11 +276,6 @@ class PeerTransport:
     def refusal(self) -> str:
         """See `ITransport`."""
         return self._registry.refusal
-
-    @property
-    def is_disowned(self) -> bool:
-        """See `ITransport`."""
-        return bool(self._registry.disowned_by)
 
     def probe(self, server_id: str, address: str) -> Deferred[str]:
         """
@@ -441,6 +451,13 @@ class Peer:
             if refusal is not None:
                 link.close(refusal)
 
+    def redial_unless_in(self, cluster_id: str) -> None:
+        """Repeat the handshake, unless the peer has answered with this cluster id."""
+        link = self._link
+        if link is not None and (link.hello is None or link.hello.cluster_id != cluster_id):
+            self._failures = 0
+            link.close(_HAS_JOINED)
+
     def stop(self, reason: str) -> Deferred[None]:
         """Close the link for good. Returns a Deferred that fires when it is closed."""
         self._stopped = True
@@ -464,8 +481,6 @@ class Peer:
         if hello.refusal:
             self.registry.learn_refusal(hello)
             return f"{REFUSED}{quoted(hello.refusal, MAX_SENTENCE)}"
-        if hello.server_id == self.server_id:
-            self.registry.expose_claim(hello)
         return self.registry.refusal_of(hello) or wrong_server(hello, self.server_id)
 
     def came_up(self, hello: Hello) -> None:
@@ -496,7 +511,7 @@ class Peer:
 
     def _down(self, reason: str) -> None:
         self.status = reason
-        self._logger.log(self._name, reason)
+        self._logger.log(self._name, reason, level=_level_of(reason))
         if not self._stopped:
             self._retry = self.reactor.callLater(self._retry_delay_s(self._failures), self.dial)
             self._failures += 1
@@ -688,6 +703,7 @@ class Acceptor(Factory):
             link.transport.write(self._registry.refuse(hello, refusal))
             us = self._registry.us
             link.close(f"{refusal}. This server is {quoted(us.server_id)} of cluster {quoted(us.cluster_id)}")
+            self._registry.note_claim(hello)
             return
         link.transport.write(self._registry.hello_to(hello.server_id, hello.role))
         if hello.role == ConnectionRole.SNAPSHOT:
@@ -782,7 +798,7 @@ class Acceptor(Factory):
         if link.was_stable:
             self._logger.forget(link.name)
         if not link.is_complete:
-            self._logger.log(link.name, reason, link.where)
+            self._logger.log(link.name, reason, link.where, _level_of(reason))
 
 
 class AcceptedLink(Link):
@@ -852,6 +868,12 @@ class AcceptedLink(Link):
         if self._reception is not None:
             self._reception.ended()
         self._acceptor.ended(self, reason)
+
+
+def _level_of(reason: str) -> LogLevel:
+    """Return how to log the end of a link."""
+    level: LogLevel = LogLevel.info if reason == _HAS_JOINED else LogLevel.warn
+    return level
 
 
 def _probe(

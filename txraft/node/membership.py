@@ -1,7 +1,7 @@
 """
 Changes of the membership and of the leadership: requests that wait for their outcome, and dry runs.
 
-Also what the membership means for a server's links: which peers it talks to, and which cluster it belongs to.
+Also what the membership means for a server's links: which peers it talks to.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import attrs
 from twisted.internet.defer import Deferred, fail
 
 from txraft.core import change as core_change
-from txraft.core import cluster_id as ids
 from txraft.core.candidate import named_servers
 from txraft.core.change import Change
 from txraft.core.leader import Leader
@@ -25,10 +24,9 @@ from txraft.errors import (
     HandOverFailed,
     NotLeader,
     OutcomeUnknown,
-    OutdatedData,
     Stopped,
 )
-from txraft.interfaces import CONNECTING, Identity, ITransport
+from txraft.interfaces import CONNECTING
 
 Outcome = Membership | Exception | None
 """The membership if the request succeeded, an exception if it failed, None while it is pending."""
@@ -274,7 +272,7 @@ def sentence(membership: Membership) -> str:
     return "; ".join(parts)
 
 
-# -- links and cluster id
+# -- links
 
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:
@@ -318,62 +316,3 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
         )
         for server_id in sorted(known)
     )
-
-
-def introduce_peers(raft: Raft, transport: ITransport) -> None:
-    """Tell the core what the handshakes have shown."""
-    identities, members = transport.identities(), raft.membership.members
-    raft.introduce({server_id: identity.incarnation for server_id, identity in identities.items()})
-    is_founded = any(ids.has_epoch(peer.cluster_id) for peer in identities.values() if peer.server_id in members)
-    raft.set_founding(is_founded, transport.is_disowned)
-
-
-def awaits_founders(raft: Raft, transport: ITransport) -> bool:
-    """
-    Return whether a server that knows no epoch should wait for a moment before it founds a cluster.
-
-    A founder waits for the others. If there are none, a member of an older cluster may connect to it.
-
-    :raises OutdatedData: one has, so this server has lost its data.
-    """
-    if ids.has_epoch(raft.membership.cluster_id):
-        # Its log has data. The server only doesn't know yet that the entry with the epoch is committed.
-        return False
-    us, founders = raft.server_id, raft.membership.voters
-    if founders != (us,):
-        return any(transport.link_status(server_id) == CONNECTING for server_id in founders if server_id != us)
-    for server_id, identity in transport.identities().items():
-        if ids.has_epoch(identity.cluster_id):
-            raise OutdatedData(
-                f"{server_id} belongs to the cluster that {us} founded, so {us} has lost its data. Run `raftctl remove "
-                f"{us}` on another server of the cluster. Then remove `servers` from this server's raft.conf, delete "
-                f"its data directory, start it, and run `raftctl add {us}`"
-            )
-    return True
-
-
-def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> str:
-    """
-    Return the id of this server's cluster, as far as it is known now; empty if it isn't.
-
-    The id names an epoch, which a leader chooses. A passive server takes the id that its leader gave in the handshake,
-    because memberships in the log may name an epoch that is over. It does so before it has any entries: with them but
-    without the id, nobody would tell it that it isn't a member after all.
-
-    A member learns the epoch when it is committed, because another leader may have chosen another one. A log with more
-    recoveries than the id on disk is newer: the recovery was interrupted before it wrote the id.
-
-    :param identity: what this server's disk says.
-    """
-    known, found = identity.cluster_id, raft.membership.cluster_id
-    if not known:
-        leader = transport.identities().get(raft.leader_id or "")
-        return leader.cluster_id if leader else ""
-    if not found:
-        return known
-    if found == known and ids.has_epoch(known):
-        return known
-    if ids.recoveries(found) > ids.recoveries(known):
-        return found
-    committed = raft.memberships.at(raft.commit_index).cluster_id
-    return committed if ids.has_epoch(committed) and not ids.has_epoch(known) else known

@@ -17,7 +17,6 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Literal, overload
 
-import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -26,7 +25,6 @@ from twisted.python.failure import Failure
 
 from txraft.clock import use_monotonic_clock
 from txraft.core.change import Change
-from txraft.core.cluster_id import has_epoch, may_be_one
 from txraft.core.errors import InvalidMessage, TwoHistories, UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -56,15 +54,12 @@ from txraft.interfaces import Addresses, Identity, ILogStore, IStateMachine, ITr
 from txraft.node.disk_room import DiskRoom
 from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
+from txraft.node.identity import Belonging, without_stored_wish
 from txraft.node.logins import Logins
 from txraft.node.membership import (
     ChangePlan,
     PendingChanges,
-    awaits_founders,
-    contacts,
     contacts_key,
-    introduce_peers,
-    known_cluster_id,
     plan_change,
     sentence,
 )
@@ -84,14 +79,6 @@ from txraft.node.timing import TimingLog
 from txraft.node.upgrades import Upgrades
 from txraft.node.watches import Watches
 from txraft.sessions import Opening, SessionCommand, SessionTable
-
-MEET_FOUNDERS_S = 1.2
-"""
-How long a founder without data waits for the first answer of each other founder before it campaigns.
-
-One of them may be the last member of an older cluster, and too busy to say so at once. Then no new one may begin. A
-founder without others waits, too: members of its older cluster try to connect to it about once a second.
-"""
 
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
@@ -146,7 +133,7 @@ class RaftNode(Service):
         self.raft: Raft | None = None
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
-        self.identity = Identity("", settings.server_id, 0)
+        self.belonging: Belonging | None = None
         self.addresses = Addresses()
         self.sessions = SessionTable()
         self._core_settings = settings.for_core()
@@ -175,6 +162,11 @@ class RaftNode(Service):
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
         self._logged_roles: set[str] = set()
+
+    @property
+    def identity(self) -> Identity:
+        """This server's cluster, id and data directory. Before the start, only its id is known."""
+        return self.belonging.identity if self.belonging is not None else Identity("", self.settings.server_id, 0)
 
     # -- proposals
 
@@ -361,6 +353,8 @@ class RaftNode(Service):
     def not_leader(self, raft: Raft) -> NotLeader:
         """The refusal that names the leader, if one is known, and where it serves clients."""
         leader_id = raft.leader_id
+        if self.belonging is not None and self.belonging.is_waiting and not raft.is_outside:
+            return NotLeader(None, why="no leader is known yet: not all of `servers` have answered; see `raftctl why`")
         if leader_id is None:
             return NotLeader(None, why=_NOT_A_MEMBER) if raft.is_outside else NotLeader(None)
         addresses = self._transport.addresses(leader_id)
@@ -481,6 +475,16 @@ class RaftNode(Service):
         self._begin_change(leader.raft)
         return self._changes.change(leader, change)
 
+    def bootstrap(self) -> Deferred[Membership]:
+        """
+        Begin a new cluster without the listed servers that are missing. Fires with its membership, which lacks them.
+
+        Fails with `ChangeRefused` if this server or one that answers has data, or with `Stopped`.
+        """
+        if self.belonging is None or self.phase is not Phase.RUNNING:
+            return fail(self._stopped())
+        return self.belonging.bootstrap()
+
     def transfer_leadership(self, server_id: str) -> Deferred[Membership]:
         """
         Hand the leadership over to another voter. Fires when that server leads. Proposals wait until then.
@@ -561,7 +565,10 @@ class RaftNode(Service):
         use_monotonic_clock(self._clock)
         recovered = self._store.open()
         try:
+            recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
+            belonging = Belonging(self, raft, recovered.identity, self._store, self._transport, self._clock)
+            self._transport.watch_claims(belonging.claimed)
             self._disk_room, self._peer_disks = DiskRoom(self._store, self._clock), PeerDisks(raft)
             self._transport.set_history(
                 # Without syncs, a power failure loses data, which the operator has accepted.
@@ -570,19 +577,18 @@ class RaftNode(Service):
                 lambda reason: self.fail_with(OutdatedData(reason)),
             )
             self._timing_log = TimingLog(self.settings, self._transport)
-            self._transport.set_peers(contacts(raft))
-            self._transport.start(recovered.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
+            self._transport.set_peers(belonging.contacts())
+            self._transport.start(belonging.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
         except Exception:
             self._store.close()
             raise
-        self.raft, self.identity = raft, recovered.identity
         self._slow_leader = SlowLeader(self.applier, self._clock)
         self.checks.append(self._slow_leader.reasons)
+        self.raft, self.belonging = raft, belonging
         Service.startService(self)
         self._enter(Phase.RUNNING)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
-        self._meets_until = self._tick_due + MEET_FOUNDERS_S
         self._schedule_tick()
         self.arm_flush()
 
@@ -650,6 +656,8 @@ class RaftNode(Service):
         self.end_reads(stopped)
         self.replicas.end(stopped)
         self._changes.end(why, stopped)
+        if self.belonging is not None:
+            self.belonging.end(stopped)
 
     def _close(self) -> Deferred[None]:
         """Close network and disk, once. Fires when they are closed, or after `stop_timeout`."""
@@ -709,22 +717,20 @@ class RaftNode(Service):
         self._flush(self._introduce_peers)
 
     def _introduce_peers(self, raft: Raft) -> None:
-        introduce_peers(raft, self._transport)
+        raft.introduce({server_id: peer.incarnation for server_id, peer in self._transport.identities().items()})
         self._timing_log.check(raft)
 
     def _tick(self) -> None:
         raft = self.live_raft()
-        if raft is None:
+        if raft is None or self.belonging is None:
             return
         self._schedule_tick()
         try:
-            is_founding = not has_epoch(self.identity.cluster_id) and awaits_founders(raft, self._transport)
-            # Meanwhile, requests may run out of time.
-            if not is_founding or self._clock.seconds() >= self._meets_until:
-                self._set_time(raft)
-                raft.tick()
-                check_timer(raft, self._state)
-                self.replicas.tick(raft)
+            self.belonging.tick()
+            self._set_time(raft)
+            raft.tick()
+            check_timer(raft, self._state)
+            self.replicas.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.
@@ -853,9 +859,10 @@ class RaftNode(Service):
         self._note_leadership(raft)
         self._changes.note(raft)
         # Before the peers: while this server catches up, an old membership is in force, which may know the other
-        # servers by earlier data directories. Within one epoch of a cluster that is no reason to close the connection.
-        self._note_cluster_id(raft)
-        self._note_peers(raft)
+        # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
+        assert self.belonging is not None
+        self.belonging.note()
+        self._note_peers(raft, self.belonging)
         self._log_changes(raft)
 
     def _note_leadership(self, raft: Raft) -> None:
@@ -872,33 +879,13 @@ class RaftNode(Service):
         if isinstance(raft.role, Leader):
             self._forwarder.leadership_began(raft.term)
 
-    def _note_cluster_id(self, raft: Raft) -> None:
-        cluster_id = known_cluster_id(self.identity, raft, self._transport)
-        if cluster_id != self.identity.cluster_id:
-            if isinstance(raft.role, Leader) and not has_epoch(self.identity.cluster_id):
-                self._warn_of_missing_founders(raft)
-            self.identity = attrs.evolve(self.identity, cluster_id=cluster_id)
-            # At once: a server that dies before its next write, and is then removed, could never learn that.
-            self._store.join(cluster_id).addErrback(self.on_failure)
-            self._transport.join(cluster_id)
-
-    def _warn_of_missing_founders(self, raft: Raft) -> None:
-        """A founder that didn't answer may be the last member of an older cluster, and the only one with data."""
-        missing = sorted({*raft.membership.voters} - raft.incarnations.keys() - {raft.server_id})
-        if missing:
-            self._log.warn(
-                "founded a new, empty cluster without {missing}, which didn't answer. If this cluster had data before, "
-                "stop this server now, and see docs/lost-servers.md",
-                missing=", ".join(missing),
-            )
-
-    def _note_peers(self, raft: Raft) -> None:
+    def _note_peers(self, raft: Raft, belonging: Belonging) -> None:
         """Keep links to the right servers."""
         key = contacts_key(raft)
         if key == self._peers_key:
             return
         self._peers_key = key
-        peers = contacts(raft)
+        peers = belonging.contacts()
         if peers != self._peers:
             self._peers = peers
             self._transport.set_peers(peers)
@@ -933,9 +920,6 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
     """
     Return the core as the disk left it. All of its log is durable.
 
-    If the log is empty and `settings.bootstrap` names the servers of a new cluster, the first entry is appended. A
-    member of another cluster ignores these settings. Its log names the members.
-
     :raises StorageError: the log doesn't fit the stored term. One of the two is lost or outdated.
     """
     snapshot = recovered.snapshot.meta if recovered.snapshot is not None else None
@@ -953,14 +937,7 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
             "is older than the log. Restore that file, or move the data directory away and add this server to the "
             "cluster again"
         )
-    is_founder = bool(settings.bootstrap) and may_be_one(recovered.identity.cluster_id, settings.cluster_id)
-    if is_founder and log.last_index == 0 and term > 1:
-        # The first entry is written before any later term.
-        raise StorageError(
-            f"the log is empty, but the stored term is {term}: the log has lost entries that other servers may rely "
-            "on. Restore the log, or move the data directory away and add this server to the cluster again"
-        )
-    raft = Raft(
+    return Raft(
         settings.server_id,
         core,
         rng,
@@ -968,9 +945,5 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
         log,
         snapshot,
         incarnation=recovered.identity.incarnation,
-        is_founder=is_founder,
         is_restored=snapshot is None,
     )
-    if is_founder and log.last_index == 0:
-        raft.bootstrap(Membership(settings.cluster_id, tuple(sorted(settings.bootstrap))))
-    return raft

@@ -24,8 +24,9 @@ class NodeSettings:
 
     server_id: str
     bootstrap: tuple[str, ...] = ()
-    """All servers of a new cluster, including this one. Empty: this server is passive until it is added."""
+    """The servers that bootstrap a cluster if all of them are empty. A server that isn't listed waits to be added."""
     cluster_id: str = ""
+    """Servers bootstrap a cluster together only if this is the same. The cluster gets its real id from its entry 1."""
     min_election_timeout: int = 150
     max_election_timeout: int = 300
     heartbeat_rate: int = 80

@@ -49,9 +49,11 @@ def reasons(
         sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
         yield Reason("disk_full", sentence, is_out=True)
     yield from _snapshot_problems(raft, snapshots)
-    if raft.server_id not in raft.membership.members:
+    if node.belonging is not None and node.belonging.is_waiting:
+        yield node.belonging.reason()
+    elif raft.server_id not in raft.membership.members:
         yield Reason("not_a_member", _not_a_member(raft, transport), is_out=True)
-    elif raft.is_disowned:
+    elif raft.membership.incarnation(raft.server_id) not in (0, raft.incarnation):
         sentence = (
             f"Entry {raft.memberships.current_index} names another data directory for {raft.server_id}. This server "
             "has no vote until you remove it from the cluster and add it again."
@@ -121,11 +123,13 @@ def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
 
 def _not_a_member(raft: Raft, transport: ITransport) -> str:
     is_added = not raft.membership.members or raft.server_id in newcomers(raft.membership)
-    if is_added and not raft.is_outside:
+    if is_added and raft.leader_id is not None and not raft.is_outside:
         return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
     if raft.membership.members:
         index = raft.memberships.current_index
         return f"Entry {index} has removed this server from the cluster. Stop it, or add it again."
+    if raft.may_have_lost_log:
+        return "This server belongs to a cluster, but its log is empty. It has no vote until a leader has reached it."
     refused = f" It was refused: {transport.refusal}." if transport.refusal else ""
     return f"This server belongs to no cluster. To add it to one, run `raftctl add` on a member.{refused}"
 
@@ -183,8 +187,6 @@ def _majority(membership: Membership) -> str:
 def _why_no_campaign(raft: Raft) -> str:
     if not raft.membership.is_voter(raft.server_id):
         return "it has no vote"
-    if raft.has_missed_founding:
-        return "the cluster exists already, and this server has yet to receive its log"
     if not raft.is_restored:
         return "its state machine is not restored yet"
     return f"its log does not say yet that {raft.server_id} has this data directory"

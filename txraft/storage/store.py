@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft import codec
-from txraft.core.cluster_id import has_epoch, may_be_one, name_of
+from txraft.core.cluster_id import name_of
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.messages import HardState
@@ -41,6 +41,7 @@ class LogStore:
 
     :param data_dir: has the lock file. This directory, and those of the other files, are created if missing.
     :param log_file: the segments are named `<log_file>.<sequence>`.
+    :param cluster_id: what a new data directory begins with. Empty, unless the cluster is known before the first start.
     :param segment_bytes: length of a segment. A longer record gets a longer segment.
     :param snapshots: not yet open. This class opens and closes it.
     :param machine: the id of this server's state machine, see `txraft.core.machine_id`. Empty: take any data.
@@ -194,23 +195,13 @@ class LogStore:
         return self._wal
 
     def _check_identity(self, found: Identity) -> None:
-        """
-        Refuse another server's directory.
-
-        A member of a cluster knows its cluster's epoch. From then on, the configured cluster doesn't matter.
-        """
+        """Refuse another server's directory."""
         wanted = self._configured
         if found.server_id != wanted.server_id:
             raise StorageError(
                 f"{self._state_file.path}: this data directory belongs to server {found.server_id!r}, but the "
                 f"configuration says that this is {wanted.server_id!r}. If this server has a new address, set "
                 f"server_id={found.server_id}. Otherwise, give it its own data_dir"
-            )
-        if not has_epoch(found.cluster_id) and not may_be_one(found.cluster_id, wanted.cluster_id):
-            raise StorageError(
-                f"{self._state_file.path}: this server began to found a cluster with another `servers` or "
-                f"`cluster_name`, and has never heard of a leader there. Restore the two keys. Or, to found the new "
-                f"cluster instead, empty this data directory first"
             )
 
     def _check_snapshot(self, found: Identity, snapshot: Snapshot | None) -> None:

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from txraft.core.cluster_id import first_epoch
 from txraft.core.errors import InvariantBroken
 from txraft.core.follower import Follower
 from txraft.core.invariants import ClusterInvariants, SentMessages, require
@@ -113,6 +114,15 @@ class Cluster:
         for server_id in server_ids or self.ids:
             self._start(self.servers[server_id])
 
+    def start_without(self, *late_ids: str) -> None:
+        """Start all servers. These ones only answer, so that entry 1 names them. They crash while they are empty."""
+        self.start()
+        for server_id in late_ids:
+            self.pause(server_id)
+        self.elect()
+        for server_id in late_ids:
+            self.crash(server_id)
+
     def _start(self, server: Server) -> None:
         assert server.node is None, f"{server.server_id} runs already"
         on_run = functools.partial(self._changed.setdefault, server.server_id)
@@ -161,11 +171,11 @@ class Cluster:
             self._changed.pop(raft.server_id, None)
 
     def _node_settings(self, server: Server) -> NodeSettings:
-        is_founder = self.is_founder(server.server_id)
+        listed = self.founders if self.is_founder(server.server_id) else ()
         return NodeSettings(
             server_id=server.server_id,
-            bootstrap=self.founders if is_founder else (),
-            cluster_id=server.cluster_id if is_founder else "",
+            bootstrap=listed if server.listed is None else server.listed,
+            cluster_id=server.cluster_id,
             **self._settings,
         )
 
@@ -180,7 +190,9 @@ class Cluster:
             log_file="/data/raft.log",
             core_map_file="/data/raft.state",
             server_id=server.server_id,
-            cluster_id=self._node_settings(server).cluster_id,
+            cluster_id=""
+            if server.own_disk is None or server.cluster_id == CLUSTER_ID
+            else first_epoch(server.cluster_id, 0),
             segment_bytes=self.segment_bytes,
             fsync=True,
             files=disk,
@@ -422,6 +434,11 @@ class Cluster:
     def leader_count(self) -> int:
         """Number of terms that had a leader so far."""
         return self._invariants.leader_count
+
+    @property
+    def has_committed(self) -> bool:
+        """Whether any entry was committed so far."""
+        return self._invariants.has_committed
 
     def running(self) -> list[RaftNode]:
         """Return the nodes of all running servers, sorted by server id."""

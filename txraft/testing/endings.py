@@ -17,7 +17,7 @@ from txraft.errors import CheckRefused
 from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
 from txraft.node.comparison_status import EQUAL
-from txraft.node.node import MEET_FOUNDERS_S
+from txraft.node.identity import REDIAL_S
 from txraft.node.replicas import PATIENCE_S
 from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.testing.arrivals import SLOW_SNAPSHOTS, Arrivals
@@ -294,12 +294,16 @@ class Endings:
 
     @property
     def _leader_within_s(self) -> float:
-        """How soon there must be a leader. Founders first wait for servers of an older cluster."""
+        """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
         are_founding = any(not has_epoch(node.identity.cluster_id) for node in self._cluster.running())
-        return LEADER_WITHIN * self._election_s + (MEET_FOUNDERS_S if are_founding else 0)
+        return LEADER_WITHIN * self._election_s + (REDIAL_S if are_founding else 0)
 
     def liveness(self) -> None:
         """Keep some faults, but connect a majority. It must soon elect a leader and answer all requests."""
+        if not self._cluster.has_committed:
+            # It takes all listed servers to bootstrap a cluster.
+            self._leave_connected(self._cluster.ids)
+            self._cluster.elect(self._leader_within_s)
         majority = self._draw_majority()
         self._leave_connected(majority)
         limit_s = self._leader_within_s
@@ -332,10 +336,10 @@ class Endings:
         require(is_true or not self._cluster.is_quorum(intact), otherwise, limit_s, majority)
 
     def _has_lost_its_log(self, server_id: str) -> bool:
-        """Return whether the fault `lose-write` has left a server without a log. It must not vote. Pitfalls M21."""
-        server = self._cluster.servers[server_id]
-        raft = server.node.raft if server.node is not None else None
-        return server.hides_history and raft is not None and raft.log.last_index == 0
+        """Return whether a server may have lost its whole log, for all it knows. It must not vote. Pitfalls M21."""
+        node = self._cluster.servers[server_id].node
+        raft = node.raft if node is not None else None
+        return raft is not None and raft.may_have_lost_log and raft.log.last_index == 0
 
     def _draw_majority(self) -> list[str]:
         """Return a random smallest quorum. Often it excludes the leader."""

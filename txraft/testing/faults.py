@@ -129,9 +129,11 @@ class Faults:
             self._start(server_id)
 
     def start_later(self, server_id: str, milliseconds: int) -> None:
-        """Start a server for the first time after this many milliseconds."""
+        """Start a server that only answers handshakes. So entry 1 names it, but it stays empty for this long."""
         self.counts["late founder"] += 1
-        self._after(str(milliseconds), self.do_start, server_id)
+        self._cluster.start(server_id)
+        self._cluster.pause(server_id)
+        self._after(str(milliseconds), self.do_bounce, server_id, "none", "1")
 
     def do_bounce(self, server_id: str, keep: str, milliseconds: str) -> None:
         """Crash a server, and restart it after this many milliseconds."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import attrs
@@ -24,12 +24,25 @@ from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, CLIENT_MESSAGES, ClientMessage, Message
 from txraft.errors import ProtocolError, Stopped
 from txraft.framing import Splitter
-from txraft.interfaces import Addresses, Identity, IPartialSnapshot, ISnapshotReader, ITransport, Snapshot, Timing
+from txraft.interfaces import (
+    CONNECTING,
+    REFUSED,
+    Addresses,
+    Identity,
+    IPartialSnapshot,
+    ISnapshotReader,
+    ITransport,
+    Snapshot,
+    Timing,
+)
 from txraft.net.handshake import MAX_HELLO_BYTES, Registry
 from txraft.testing.clock import SimulatedClock
 from txraft.testing.transfers import SimulatedTransfer
 
 CONNECT_S = 0.001
+
+REDIAL_S = 0.05
+"""How often an empty server dials the listed ones. It sends no frames, which would complete a handshake."""
 
 UNNOTICED_S = 0.5
 """Longest time until a receiver notices a lost connection. Until then, data that was already sent still arrives."""
@@ -132,12 +145,24 @@ class Network:
 
     def _connect(self, transport: SimulatedTransport) -> None:
         """Connect a new process to all others. If that fails, the next frame on the link completes the handshake."""
-        if not self.is_attached(transport):
-            return
-        for other_id, other in sorted(self._receivers.items()):
-            link = (transport.server_id, other_id)
-            if other is not transport and not (self.is_cut(*link) or self.is_cut(*reversed(link))):
-                transport.shakes_hands_with(other)
+        if self.is_attached(transport):
+            self._dial(transport, sorted(self._receivers))
+
+    def _redial(self, transport: SimulatedTransport) -> None:
+        if self.is_attached(transport):
+            self._dial(transport, filter(transport.keeps_link_to, sorted(self._receivers)))
+
+    def _dial(self, transport: SimulatedTransport, server_ids: Iterable[str]) -> None:
+        for server_id in server_ids:
+            if server_id != transport.server_id:
+                self.reached(transport, server_id)
+        if transport.is_wishing:
+            self._clock.callLater(REDIAL_S, self._redial, transport)
+
+    def other_end(self, sender_id: str, receiver_id: str) -> SimulatedTransport | None:
+        """Return the receiver's process, or None if it is down or a direction of the link is cut."""
+        is_cut = self.is_cut(sender_id, receiver_id) or self.is_cut(receiver_id, sender_id)
+        return None if is_cut else self._receivers.get(receiver_id)
 
     def is_attached(self, transport: SimulatedTransport) -> bool:
         return self._receivers.get(transport.server_id) is transport
@@ -174,10 +199,8 @@ class Network:
 
     def reached(self, sender: SimulatedTransport, receiver_id: str) -> SimulatedTransport | None:
         """Return the process that a sender can connect to, or None if it can't."""
-        transport, link = self._receivers.get(receiver_id), (sender.server_id, receiver_id)
-        if transport is None or self.is_cut(*link) or self.is_cut(*reversed(link)):
-            return None
-        return transport if sender.shakes_hands_with(transport) else None
+        transport = self.other_end(sender.server_id, receiver_id)
+        return transport if transport is not None and sender.shakes_hands_with(transport) else None
 
     def carry(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
         """Send one frame, subject to the faults."""
@@ -251,13 +274,15 @@ class Network:
 class SimulatedTransport:
     """One server process's end of a `Network`. `on_send` is called with every message before it is sent."""
 
+    is_disowned = False
+
     def __init__(self, network: Network, server_id: str, when_awake: Callable[[Callable[[], object]], None]) -> None:
         self.server_id = server_id
         self.on_send: Callable[[str, Message], None] = lambda receiver_id, message: None
         self._network = network
         self.when_awake = when_awake
         self._registry = Registry()
-        self._registry.when_disowned = self.disconnect
+        self._refusals: dict[SimulatedTransport, str] = {}
         self._met: set[SimulatedTransport] = set()
         self._receive: Receive = lambda sender, messages: None
         self.accept: Accept = lambda sender, offer: fail(Stopped("not started"))
@@ -341,6 +366,8 @@ class SimulatedTransport:
             )
             answer = _payload(self._registry.refuse(hello, refusal))
             other._registry.learn_refusal(decode_hello(answer))
+            other._refusals[self] = refusal
+            self._registry.note_claim(hello)
         return refusal is None
 
     @property
@@ -373,6 +400,7 @@ class SimulatedTransport:
         self._met = {each for each in self._met if each.server_id != other.server_id}
         self._met.add(other)
         self._registry.refusal = ""
+        self._refusals.pop(other, None)
         self._registry.learn(decode_hello(other.hello_to(self.server_id)))
 
     def set_peers(self, peers: Sequence[Contact]) -> None:
@@ -383,7 +411,17 @@ class SimulatedTransport:
         """Close all connections, so that each needs a new handshake."""
         self._met.clear()
 
+    def watch_claims(self, claimed: Callable[[str], None]) -> None:
+        self._registry.claimed = lambda claimant: self.when_awake(partial(claimed, claimant))
+
+    @property
+    def is_wishing(self) -> bool:
+        """Whether this process is empty and listed in its `servers`."""
+        return bool(self._registry.us.wish) and not self._registry.us.cluster_id
+
     def join(self, cluster_id: str) -> None:
+        if not self._registry.us.cluster_id:
+            self.disconnect()
         self._registry.us = attrs.evolve(self._registry.us, cluster_id=cluster_id)
 
     def set_timing(self, timing: Timing) -> None:
@@ -428,15 +466,19 @@ class SimulatedTransport:
         return {server_id: attrs.evolve(each, level=min(each.level, Level.V0_2)) for server_id, each in known.items()}
 
     def link_status(self, server_id: str) -> str:
-        return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"
+        if not self.is_wishing:
+            return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"
+        # Only here does more than a sentence depend on it.
+        other = self._network.other_end(self.server_id, server_id)
+        if other is None:
+            return "cannot connect"
+        if other in self._refusals:
+            return REFUSED + self._refusals[other]
+        return "connected" if other in self._met and self in other._met else CONNECTING
 
     @property
     def refusal(self) -> str:
         return self._registry.refusal
-
-    @property
-    def is_disowned(self) -> bool:
-        return bool(self._registry.disowned_by)
 
     def stop(self) -> Deferred[None]:
         self._network.detach(self)

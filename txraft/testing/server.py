@@ -31,6 +31,7 @@ class Server:
     :ivar apply_seconds: duration of each call of the state machine's `apply`.
     :ivar own_disk: the server's own disk while it runs with another one, else None. See `Cluster.put_in`.
     :ivar is_renewed: whether the server got an empty disk for good, and its raft.conf has no `servers` any more.
+    :ivar listed: `servers` in its raft.conf, if that was edited. None: the cluster's `founders`, if it is one of them.
     :ivar hides_history: see `SimulatedTransport`. Set for a server that goes on although its disk has lost data.
     :ivar is_old: whether its processes are of a version that doesn't forward requests.
     :ivar node: the running node, or None while the server is stopped.
@@ -48,6 +49,7 @@ class Server:
     cluster_id: str = CLUSTER_ID
     machine_id: str = MACHINE_ID
     is_renewed: bool = False
+    listed: tuple[str, ...] | None = None
     hides_history: bool = False
     is_old: bool = False
     node: RaftNode | None = None

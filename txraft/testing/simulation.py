@@ -290,7 +290,7 @@ class Simulation:
                 self.cluster.start(server_id)
 
     def _late_founder(self) -> str | None:
-        """Return the id of a founder that starts late, or None. The others may even remove it before it starts."""
+        """Return the id of a founder that starts late, or None. The others may even remove it meanwhile."""
         founders, share = self.cluster.founders, PROFILES[self.options.profile].late_founders
         is_one_late = len(founders) > 2 and share > 0 and self._rng.random() < share
         return self._rng.choice(founders) if is_one_late else None

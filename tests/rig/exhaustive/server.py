@@ -16,6 +16,7 @@ from txraft.core.follower import Follower
 from txraft.core.invariants import check_sent
 from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
+from txraft.core.membership import Membership
 from txraft.core.messages import HardState, Message, PreVoteResponse, RequestVoteResponse
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.interfaces import Identity, Recovered
@@ -198,9 +199,11 @@ class Servers:
         place.raft.step(sender, thaw(value))
 
     def _restarted(self, server_id: str, hard_state: HardState, runs: list[EntryRun]) -> Raft:
-        settings = NodeSettings(server_id=server_id, bootstrap=self.bounds.server_ids, cluster_id="searched")
         recovered = Recovered(Identity("searched", server_id, 0), hard_state, runs)
-        return raft_from_disk(settings, SETTINGS, TIMEOUTS, recovered)
+        raft = raft_from_disk(NodeSettings(server_id=server_id), SETTINGS, TIMEOUTS, recovered)
+        if not runs:
+            raft.bootstrap(Membership("searched", tuple(sorted(self.bounds.server_ids))))
+        return raft
 
     # -- looking
 

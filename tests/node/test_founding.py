@@ -1,0 +1,250 @@
+"""A cluster is bootstrapped once: `servers` is a wish. See docs/identity.md."""
+
+from __future__ import annotations
+
+import random
+
+import attrs
+import pytest
+from twisted.python.failure import Failure
+
+from txraft.core.change import Change
+from txraft.core.log import EntryKind, EntryRun
+from txraft.core.membership import Membership
+from txraft.core.messages import HardState
+from txraft.errors import ChangeRefused, Stopped
+from txraft.interfaces import Identity, Recovered
+from txraft.node.identity import REDIAL_S, without_stored_wish
+from txraft.testing.cluster import Cluster
+from txraft.testing.disk import FakeDisk
+
+SIZES = pytest.mark.parametrize("size", [3, 5])
+
+
+def result(cluster, deferred):
+    found = []
+    deferred.addBoth(found.append)
+    assert cluster.run_until(lambda: bool(found), 10)
+    return found[0].value if isinstance(found[0], Failure) else found[0]
+
+
+def why(cluster, server_id):
+    return " ".join(cluster.node(server_id).status().waiting_for)
+
+
+def with_data(**options):
+    cluster = Cluster(**options)
+    cluster.start(*cluster.founders)
+    assert result(cluster, cluster.elect().propose(b"x")) == 1
+    cluster.run(0.2)
+    return cluster
+
+
+def wipe(cluster, *server_ids):
+    for server_id in server_ids:
+        cluster.crash(server_id)
+        cluster.wipe(server_id)
+    cluster.start(*server_ids)
+
+
+def are_empty(cluster, *server_ids):
+    return all(cluster.node(server_id).raft.log.last_index == 0 for server_id in server_ids)
+
+
+def edit_servers(cluster, listed):
+    for server in cluster.servers.values():
+        server.listed = tuple(listed)
+
+
+@SIZES
+def test_nothing_is_written_until_every_listed_server_has_answered(size):
+    cluster = Cluster(size=size)
+    *early, late = cluster.ids
+    cluster.start(*early)
+    cluster.run(3)
+    assert are_empty(cluster, *early)
+    assert f"a new cluster: {late} doesn't answer (cannot connect). If" in why(cluster, "s1")
+    waiting = cluster.node("s1").propose(b"x")
+    cluster.start(late)
+    assert result(cluster, waiting) == 1
+    first = cluster.node("s1").raft.memberships.at(1)
+    assert dict(first.incarnations) == {name: cluster.node(name).identity.incarnation for name in cluster.ids}
+    assert {node.identity.cluster_id for node in cluster.running()} == {first.cluster_id}
+
+
+@pytest.mark.parametrize("other", [{"listed": ("s1", "s3")}, {"listed": ()}, {"cluster_id": "another name"}])
+def test_a_server_with_another_list_is_named_and_may_be_corrected(other):
+    cluster = Cluster()
+    right = cluster.servers["s3"]
+    cluster.servers["s3"] = attrs.evolve(right, **other)
+    cluster.start()
+    cluster.run(3)
+    assert are_empty(cluster, *cluster.ids)
+    assert "s3 has another `servers` or `cluster_name`" in why(cluster, "s1")
+    cluster.crash("s3")
+    cluster.servers["s3"] = right
+    cluster.start("s3")
+    assert cluster.elect().raft.membership.voters == ("s1", "s2", "s3")
+
+
+@pytest.mark.parametrize(("size", "more"), [(1, 2), (1, 4), (3, 1), (3, 2), (2, 3)])
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_servers_that_a_longer_list_names_wait_to_be_added(size, more, is_reachable):
+    cluster = with_data(size=size, passive=more)
+    new = tuple(cluster.ids[size:])
+    edit_servers(cluster, cluster.ids)
+    if not is_reachable:
+        cluster.network.partition(cluster.founders, new)
+    cluster.start(*new)
+    cluster.run(3)
+    assert are_empty(cluster, *new)
+    assert ("run `raftctl add`" if is_reachable else "s1 doesn't answer") in why(cluster, new[0])
+    cluster.network.heal()
+    assert result(cluster, cluster.leader().change_membership(Change(voters=new))).voters == tuple(cluster.ids)
+    assert cluster.run_until(lambda: all(server.machine.commands == [b"x"] for server in cluster.servers.values()))
+
+
+@SIZES
+def test_a_server_that_entry_1_names_votes_and_joins_although_it_is_empty(size):
+    cluster = Cluster(size=size)
+    late = cluster.ids[size // 2 + 1 :]
+    cluster.start_without(*late)
+    leader = cluster.elect()
+    assert result(cluster, leader.propose(b"x")) == 1
+    cluster.crash(leader.settings.server_id)
+    cluster.start(late[0])
+    assert result(cluster, cluster.elect().propose(b"y")) == 2
+
+
+@SIZES
+def test_a_wiped_server_gives_no_vote_to_one_that_has_been_away_since_entry_1(size):
+    cluster = Cluster(size=size)
+    holders, away = cluster.ids[: size // 2 + 1], cluster.ids[size // 2 + 1 :]
+    cluster.start()
+    cluster.run(0.1)
+    for server_id in away:
+        cluster.crash(server_id)
+    assert result(cluster, cluster.elect().propose(b"x")) == 1
+    for server_id in holders[1:]:
+        cluster.crash(server_id)
+    wipe(cluster, "s1")
+    cluster.start(*away)
+    cluster.run(3)
+    assert cluster.leader() is None
+    cluster.start(*holders[1:])
+    assert result(cluster, cluster.elect().propose(b"y")) == 2
+
+
+@SIZES
+def test_a_wiped_majority_bootstraps_nothing_while_the_rest_is_down_or_has_data(size):
+    cluster = with_data(size=size)
+    *wiped, last = cluster.ids
+    cluster.crash(last)
+    wipe(cluster, *wiped)
+    cluster.run(3)
+    cluster.start(last)
+    cluster.run(3)
+    assert are_empty(cluster, *wiped)
+    assert f"{last} refuses this server ('s1' has lost its data" in why(cluster, "s1")
+    refusal = result(cluster, cluster.node("s1").bootstrap())
+    assert isinstance(refusal, ChangeRefused) and last in str(refusal)
+    assert are_empty(cluster, *wiped)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_wiped_servers_bootstrap_nothing_once_an_unlisted_member_has_connected(size):
+    cluster = with_data(size=size, passive=size + 1)
+    added = tuple(cluster.ids[size:])
+    cluster.start(*added)
+    result(cluster, cluster.leader().change_membership(Change(voters=added)))
+    cluster.run(0.5)
+    for server_id in cluster.founders:
+        wipe(cluster, server_id)
+        cluster.run(0.5)
+    cluster.network.partition(cluster.founders, added)
+    cluster.run(3)
+    assert are_empty(cluster, *cluster.founders)
+    assert "has data" in why(cluster, "s1")
+
+
+@SIZES
+def test_bootstrap_leaves_out_the_missing_servers_which_then_wait_to_be_added(size):
+    cluster = Cluster(size=size)
+    *early, late = cluster.ids
+    cluster.start(*early)
+    assert result(cluster, cluster.node("s2").bootstrap()).members == tuple(early)
+    assert cluster.clock.now >= REDIAL_S, "members of an earlier cluster had time to connect"
+    leader = cluster.elect()
+    assert "already belongs to the cluster" in str(result(cluster, leader.bootstrap()))
+    cluster.start(late)
+    cluster.run(2)
+    assert are_empty(cluster, late)
+    assert result(cluster, leader.change_membership(Change(voters=(late,)))).voters == tuple(cluster.ids)
+
+
+def test_bootstrap_is_refused_by_a_server_that_is_not_listed_and_ends_with_the_server():
+    cluster = Cluster(passive=1)
+    cluster.start("s1", "s4")
+    assert "doesn't name s4" in str(result(cluster, cluster.node("s4").bootstrap()))
+    pending = cluster.node("s1").bootstrap()
+    cluster.node("s1").stopService()
+    assert isinstance(result(cluster, pending), Stopped)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("calls", range(1, 16))
+def test_a_power_failure_of_all_servers_during_the_bootstrap_leaves_a_cluster_that_starts(size, calls):
+    cluster = Cluster(size=size)
+    cluster.start()
+    assert cluster.run_until(lambda: not any(are_empty(cluster, server_id) for server_id in cluster.ids))
+    cluster.run(calls * 0.0002)
+    for server_id in cluster.ids:
+        cluster.crash(server_id, "none")
+    cluster.start()
+    assert result(cluster, cluster.elect().propose(b"x")) == 1
+    cluster.run(0.2)
+    assert len({node.identity.cluster_id for node in cluster.running()}) == 1
+
+
+def test_a_server_that_may_have_lost_its_whole_log_has_no_vote():
+    """D11, M21: its directory is the right one, but it may have acknowledged entries."""
+    cluster = with_data()
+    for server_id in cluster.ids:
+        cluster.crash(server_id)
+    disk, path = cluster.servers["s1"].disk, "/data/raft.log.0000000000000001"
+    disk.write_file(path, disk.read_file(path)[:512].ljust(len(disk.read_file(path)), b"\0"))
+    cluster.note_loss("s1")
+    cluster.start("s1", "s2")
+    cluster.run(3)
+    assert cluster.leader() is None
+    assert "its log is empty" in why(cluster, "s1")
+
+
+@pytest.mark.parametrize(
+    ("stored", "entries", "is_dropped"),
+    [
+        ("blue", 0, True),
+        ("blue", 1, True),
+        ("blue", 2, False),
+        ("blue.0.0000000b", 1, False),
+        # It has joined a new cluster, and crashed before the new entry 1 replaced the old one.
+        ("red.0.0000000b", 1, True),
+    ],
+)
+def test_what_an_earlier_release_wrote_before_any_leader_counts_as_empty(stored, entries, is_dropped):
+    runs = [
+        EntryRun(1, 1, EntryKind.CONFIGURATION, 0, [Membership("blue", ("s1", "s2")).encode()]),
+        EntryRun(2, 2, EntryKind.NOOP, 0, [b""]),
+    ][:entries]
+    found = without_stored_wish(Recovered(Identity(stored, "s1", 7), HardState(2), runs))
+    assert found.runs == ([] if is_dropped else runs)
+    assert found.identity.cluster_id == ("" if is_dropped and stored == "blue" else stored)
+
+
+def test_a_server_of_another_cluster_in_the_list_keeps_the_others_from_bootstrapping():
+    cluster = Cluster()
+    cluster.put_in("s3", FakeDisk(random.Random(1)), cluster_id="another")
+    cluster.start("s1", "s2")
+    cluster.run(3)
+    assert are_empty(cluster, "s1", "s2")
+    assert "s3 has data" in why(cluster, "s1")
