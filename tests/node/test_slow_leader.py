@@ -47,7 +47,8 @@ def write_for(cluster: Cluster, seconds: float, node: RaftNode, clients: int = 1
 @pytest.mark.parametrize(("size", "clients", "pause_s"), [(3, 1, 0.05), (3, 1, 2.5), (5, 4, 0.05)])
 def test_a_slow_leader_is_replaced_within_ten_seconds_and_no_write_fails(part, size, clients, pause_s):
     cluster, slow_id = led(size)
-    slow_down(cluster, part, slow_id)
+    # Several slow commands in a row would delay heartbeats, and cause an ordinary election.
+    slow_down(cluster, part, slow_id, apply_s=0.06 if clients == 1 else 0.02)
     slow = cluster.node(slow_id)
     assert write_for(cluster, 10, slow, clients, pause_s) == []
     assert leader_id(cluster) != slow_id
