@@ -62,6 +62,7 @@ def turns_of(kind: EntryKind, commands: list[bytes], machine_s: float, table_s: 
         began, index = clock.seconds(), raft.applied_index
         applier.apply_until(raft, log.last_index, began + SLICE_S)
         turns.append((clock.seconds() - began, raft.applied_index - index))
+        clock.advance(0)
     return turns
 
 

@@ -92,8 +92,10 @@ def test_slow_commands_after_quick_ones_get_a_turn_each():
     machine = Sliced(clock)
     applier, ends = Applier(State(machine), Proposals(), clock, 0.01), []
     while raft.applied_index < raft.log.last_index:
-        applier.apply_until(raft, raft.log.last_index, clock.seconds() + 0.01)
+        for _flush in range(3):
+            applier.apply_until(raft, raft.log.last_index, clock.seconds() + 0.01)
         ends.append(raft.applied_index)
+        clock.advance(0)
     assert ends == list(range(COUNT + 1, COUNT + 51))
     assert machine.applied == list(range(1, COUNT + 51))
 

@@ -206,6 +206,7 @@ class Applier:
         self._clock = clock
         self._slice_s = slice_s
         self._chunk = FIRST_CHUNK
+        self._is_paused = False
         self.command_count = 0
         """How many commands were applied since `take_measurements`."""
         self._busy_s = 0.0
@@ -220,6 +221,8 @@ class Applier:
         """
         Apply entries up to `index`, and stop at `deadline`, but apply at least one run.
 
+        After a call that has reached its deadline, do nothing until the next turn. A turn may have several flushes.
+
         :param deadline: in seconds of the clock.
         :raises FatalError: see `State.apply`.
         """
@@ -228,7 +231,7 @@ class Applier:
         def is_late() -> bool:
             return seconds_now() >= deadline
 
-        while raft.applied_index < index:
+        while raft.applied_index < index and not self._is_paused:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
             if self.watch is not None:
                 stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)
@@ -247,7 +250,12 @@ class Applier:
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)
                 if is_cut or is_late():
+                    self._is_paused = True
+                    self._clock.callLater(0, self._resume)
                     return
+
+    def _resume(self) -> None:
+        self._is_paused = False
 
     def _apply(self, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
         watch = self.watch
