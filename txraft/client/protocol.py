@@ -265,6 +265,7 @@ class ClientProtocol:
         self._connect_at = -inf
         self._moves = 0  # From server to server, since the last result.
         self._problem = ""
+        self._cluster_id = ""
         self._members: list[str] = []
         self._leader = ""
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
@@ -406,12 +407,14 @@ class ClientProtocol:
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
         """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
         assert self._connection is not None
-        address = self._connection.address
+        self._avoid(self._connection.address, now, avoid_s)
+        self._leave(why, now)
+
+    def _avoid(self, address: str, now: float, avoid_s: float) -> None:
         pause_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
         if now >= until:
             pause_s = min(2 * pause_s, MAX_AVOID_S)
             self._avoided[address] = pause_s, now + pause_s
-        self._leave(why, now)
 
     def _leave(self, why: str, now: float) -> None:
         """End the connection. The next server gets all calls that have no outcome."""
@@ -478,6 +481,11 @@ class ClientProtocol:
     def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
         if welcome.version != VERSION:
             return f"the server speaks version {welcome.version} of the protocol, and this client {VERSION}"
+        if not self._is_our_cluster(connection.address, welcome):
+            self._members = [address for address in self._members if address != connection.address]
+            self._avoid(connection.address, now, MIN_AVOID_S)
+            return f"this server doesn't belong to the cluster {self._cluster_id}"
+        self._cluster_id = welcome.cluster_id or self._cluster_id
         connection.welcome = welcome
         connection.dead_at = inf
         connection.hello_at = now + (connection.check_s if connection.pending or connection.watches else REFRESH_S)
@@ -492,6 +500,14 @@ class ClientProtocol:
             connection.check_s = CHECK_S
             connection.hello_at = now + CHECK_S
         return f"the leader is {self._leader}" if was_leaving and can_follow else ""
+
+    def _is_our_cluster(self, address: str, welcome: Welcome) -> bool:
+        """
+        Whether to use a server. Another cluster may have taken over an address that this client has only learned.
+
+        The user vouches for the configured addresses. There, a restored or recovered cluster has a new id.
+        """
+        return address in self._configured or not self._cluster_id or welcome.cluster_id in (None, self._cluster_id)
 
     def _take_refusal(self, call: _Call, refused: Refused, now: float) -> str:
         if refused.reason is Reason.NOT_LEADER:

@@ -118,7 +118,8 @@ class Welcome(_Message, tag=0):
     `servers` has the addresses at which the cluster's servers serve clients, as far as they are known. `leader` is the
     leader's, if another server leads and its address is known; else it is empty. Longer commands and queries than
     `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
-    why the client's user may send none, and are empty otherwise.
+    why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
+    cluster yet, and None if it runs a release before 0.3.
     """
 
     version: int
@@ -128,6 +129,7 @@ class Welcome(_Message, tag=0):
     joins: bool = False
     no_commands: str = ""
     no_queries: str = ""
+    cluster_id: str | None = None
 
 
 class Opened(_Message, tag=1):

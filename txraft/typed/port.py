@@ -346,7 +346,8 @@ class ClientConnection(Protocol):
         is_starting = self._node.logins is not None and not self._node.logins.is_ready
         no_commands, no_queries = (refusal, refusal) if refusal or is_starting else self._not_allowed()
         max_bytes = self._node.settings.max_command_bytes
-        return Welcome(VERSION, tuple(clients.values()), leader, max_bytes, True, no_commands, no_queries)
+        servers = tuple(clients.values())
+        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, status.cluster_id)
 
     # -- replies
 
