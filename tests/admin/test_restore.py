@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
-import os
 
 import attrs
 import pytest
@@ -418,12 +417,11 @@ def test_a_missing_backup_or_a_directory_is_named(conf, tmp_path, capsys):
     assert f"{tmp_path}: pread failed: Is a directory" in refused(capsys, 1, tmp_path, "--config", conf)
 
 
-def test_restore_refuses_other_founders_in_raft_conf(conf, backup, capsys):
-    """The others would found a cluster without the state, and clients could write to it."""
+def test_restore_accepts_the_list_that_all_servers_have(conf, backup):
+    """The others wait for this server, which has data, so they bootstrap no cluster."""
     conf.write_text(CONFIG + "servers=127.0.0.1,127.0.0.2\n")
-    said = refused(capsys, 2, backup, "--config", conf)
-    assert f"{conf}:4: servers: names 127.0.0.2:29922, but a restored cluster begins with" in said
-    assert os.listdir(conf.parent) == [conf.name, backup.name] or not (conf.parent / "raft-data").exists()
+    assert main(["restore", str(backup), "--config", str(conf)]) == 0
+    assert (conf.parent / "raft-data").exists()
 
 
 @pytest.mark.parametrize(

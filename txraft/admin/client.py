@@ -216,6 +216,12 @@ class AdminClient:
         """Tell the cluster new addresses of members. `servers` has the new address by server id."""
         return Deferred.fromCoroutine(self._at_leader("/v1/members/move", {"servers": dict(servers)}))
 
+    def bootstrap(self) -> Deferred[Answer]:
+        """Let the first server begin a new cluster without the missing ones. Fires with the members."""
+        # No other server is tried: two of them that don't reach each other would begin two clusters.
+        self.last_asked = self._known[0]
+        return Deferred.fromCoroutine(self._held_open(self.last_asked, "/v1/bootstrap", {}))
+
     def transfer(self, server_id: str) -> Deferred[Answer]:
         """Make another voter the leader. Fires with the members once it leads."""
         return Deferred.fromCoroutine(self._at_leader("/v1/transfer", {"server": server_id}))

@@ -18,6 +18,7 @@ from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
+from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.interfaces import REFUSED, Snapshot
@@ -220,6 +221,16 @@ class Operations:
     def transfer(self, server_id: str) -> Deferred[Answer]:
         """Make another voter the leader. Fires like `change` once it leads. Fails like `transfer_leadership`."""
         return maybeDeferred(self.server_id, server_id).addCallback(self._transfer)
+
+    def bootstrap(self) -> Deferred[Answer]:
+        """Begin a new cluster without the missing servers. Fires like `change`. Fails like `RaftNode.bootstrap`."""
+
+        def done(first: Membership) -> Answer:
+            missing = ", ".join(sorted({*self.node.settings.bootstrap} - {*first.members}))
+            left_out = [f"Left out: {missing}. Use `raftctl add` for that later."] if missing else []
+            return self._changed([f"Bootstrapped the new, empty cluster {first.cluster_id}.", *left_out])
+
+        return self.node.bootstrap().addCallback(done)
 
     def snapshot(self) -> Deferred[Answer]:
         """

@@ -239,7 +239,6 @@ def restore(options: argparse.Namespace) -> int:
     find = functools.cache(find_state_machine)
     try:
         config = _config(options, find)
-        _check_founders(config)
         # Without a raft.conf, the new server gets the state machine of the backup.
         plugin = find(config.state_machine) if _is_configured(options) else None
         machine = plugin.build(config.machine_options) if plugin is not None else None
@@ -285,21 +284,6 @@ def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlug
     if not _is_configured(options):
         return parse_config("", "raft.conf", overrides)
     return load_config(options.config or default_file(), overrides, lambda wanted: str(find(wanted).name))
-
-
-def _check_founders(config: Config) -> None:
-    """
-    Refuse a `servers` line with other servers: these would found an empty cluster with the same name.
-
-    :raises ConfigError: `servers` names another server.
-    """
-    others = sorted(set(config.servers) - {config.server_id})
-    if others:
-        raise ConfigError(
-            f"servers: names {', '.join(others)}, but a restored cluster begins with {config.server_id} alone. Remove "
-            "this line on all servers, start this server, and add the others with `raftctl add`",
-            config.places.get("servers", config.file),
-        )
 
 
 def restore_backup(

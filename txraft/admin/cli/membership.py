@@ -1,4 +1,4 @@
-"""`raftctl add`, `remove`, `replace`, `move` and `transfer`: change the members or the leader, or do a dry run."""
+"""`raftctl bootstrap`, `add`, `remove`, `replace`, `move` and `transfer`: choose the members or the leader."""
 
 from __future__ import annotations
 
@@ -17,6 +17,17 @@ from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
 
 _SERVER_HELP = "host[:rpc_port], the address for other servers (default port: the leader's)"
+
+
+def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl bootstrap`."""
+    parser.description = (
+        "Begin a new, empty cluster although servers of `servers` are missing. Otherwise, a cluster begins by itself "
+        "when all of them have answered. The missing ones are left out; add them later. Use this on one server only, "
+        "and never for a cluster that has had data: a missing server may still have it."
+    )
+    parser.epilog = "Example: raftctl bootstrap --config raft.conf"
+    connection.add_arguments(parser)
 
 
 def add_add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -115,6 +126,11 @@ class _Pairs(argparse.Action):
 
 
 Request = Callable[[AdminClient], Deferred[Answer]]
+
+
+def bootstrap(options: argparse.Namespace) -> int:
+    """Run `raftctl bootstrap`. Return the exit status."""
+    return connection.run(options, lambda client, screen: change(client, screen, client.bootstrap()))
 
 
 def add(options: argparse.Namespace) -> int:

@@ -48,6 +48,12 @@ COMMANDS = (
     Command("status", "show a server's role, term, log and snapshots", status.add_status_arguments, status.status),
     Command("members", "list the leader and the other members", status.add_members_arguments, status.members),
     Command("why", "list what blocks a server at this moment", status.add_why_arguments, status.why),
+    Command(
+        "bootstrap",
+        "begin a cluster without a missing server",
+        membership.add_bootstrap_arguments,
+        membership.bootstrap,
+    ),
     Command("add", "add servers to the cluster", membership.add_add_arguments, membership.add),
     Command("remove", "remove servers from the cluster", membership.add_remove_arguments, membership.remove),
     Command("replace", "replace servers by new ones", membership.add_replace_arguments, membership.replace),

@@ -340,6 +340,15 @@ ROUTES = (
     ),
     Route(
         "POST",
+        "/v1/bootstrap",
+        "bootstrap",
+        "Begin a new, empty cluster without the servers of `servers` that are missing. Refused if one has data.",
+        "Changed",
+        lambda ops, _: ops.bootstrap(),
+        body=closed_object({}),
+    ),
+    Route(
+        "POST",
         "/v1/transfer",
         "transfer",
         "Hand the leadership over to another voter. The response comes when that voter leads.",
