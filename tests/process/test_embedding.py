@@ -293,6 +293,59 @@ def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) ->
     assert re.match(r"20\nRuntimeError.*only the reactor's thread may call this", ended.stdout), ended.stderr
 
 
+class Shelf(Machine):
+    things: list[Any]
+
+    @machine_command
+    def put(self, count: int, is_storable: bool = True, padding: str = "") -> int:
+        self.things = [*range(count)] if is_storable else [range(count)]
+        return count
+
+    @machine_command
+    def add(self) -> int:
+        self.things.append(len(self.things))
+        return len(self.things)
+
+
+def test_a_command_can_repair_a_state_that_has_filled_the_log(tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+
+    async def main() -> None:
+        async with txraft.serve(path, Shelf, snapshot_log_bytes="1MiB", snapshot_log_limit=1) as server:
+            while not server.node.snapshots.limit.is_reached and not server.node.status().snapshots.taking.failure:
+                await server.call(Shelf.put, 3, False, "x" * 200_000)
+            while not server.node.status().snapshots.taking.failure:
+                await asyncio.sleep(0.01)
+            why = " ".join(server.node.status().waiting_for)
+            assert "Shelf.things has the range range(0, 3), which no snapshot can hold" in why
+            assert await server.call(Shelf.put, 3) == 3
+            await server.node.take_snapshot().asFuture(asyncio.get_running_loop())
+
+    asyncio.run(main())
+
+
+def test_a_server_that_cannot_fork_writes_one_state_in_slices(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [path] = configure(tmp_path)
+
+    def refuse() -> int:
+        raise OSError(12, "Cannot allocate memory")
+
+    async def main() -> None:
+        async with txraft.serve(path, Shelf, snapshot_slice_ms=1) as server:
+            await server.call(Shelf.put, 300_000)
+            monkeypatch.setattr(os, "fork", refuse)
+            taken = server.node.take_snapshot().asFuture(asyncio.get_running_loop())
+            assert server.node.status().snapshots.taking.way == "incremental"
+            assert await server.call(Shelf.add) == 300_001
+            await taken
+        async with txraft.serve(path, Shelf) as server:
+            assert await server.call(Shelf.add) == 300_002
+
+    asyncio.run(main())
+
+
 def start_error(path: pathlib.Path, machine: Any = Bank) -> str:
     async def start() -> None:
         async with txraft.serve(path, machine):
@@ -374,6 +427,8 @@ def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tm
     refused = run(check, path.parent)
     assert (refused.returncode, refused.stdout) == (1, "")
     assert "data of the state machine 'bank', but the configuration says 'kv'" in refused.stderr
+    recovered = run(shell("raftctl recover --config raft.conf"), path.parent)
+    assert "already a cluster with the voters" in recovered.stdout, recovered.stderr
 
 
 def test_a_wrong_argument_is_named() -> None:

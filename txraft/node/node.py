@@ -214,7 +214,8 @@ class RaftNode(Service):
     def open_session(self, forward: bool = True) -> Deferred[Session]:
         """Open a session, in which a command can be repeated safely. Fails like `propose`."""
         settings = self.settings
-        opening = Opening(self._rng.getrandbits(32), settings.max_sessions, settings.max_session_answers)
+        is_checked = self.upgrades.all_know(Level.V0_3)
+        opening = Opening(self._rng.getrandbits(32), settings.max_sessions, settings.max_session_answers, is_checked)
         opened = self.propose_session_entries([opening.encode()], 0, forward)
         return opened.addCallback(lambda ids: Session(self.propose_in_session, ids[0]))
 
@@ -851,6 +852,8 @@ class RaftNode(Service):
 
     def _can_apply(self, raft: Raft) -> bool:
         """Whether there is an entry to apply, or a read to answer."""
+        if self.snapshots.taker.holds_state:
+            return False
         return raft.applied_index < self._apply_index or self._reads.can_answer(raft.applied_index)
 
     # -- what has changed since the last flush

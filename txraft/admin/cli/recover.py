@@ -26,6 +26,7 @@ import attrs
 
 from txraft.admin.cli.failing import CannotRecover, failing_entries, wait, without
 from txraft.config.disk import make_store
+from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config
@@ -72,7 +73,12 @@ def run(options: argparse.Namespace) -> int:
     """Run `raftctl recover`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
     find = functools.cache(find_state_machine)
     try:
-        config = load_config(options.config, (), lambda wanted: str(find(wanted).name))
+        # Only `--skip-failing` needs the class of an embedded server, which may be hard to import.
+        embedded = machine_overrides(options.config)
+        if embedded and not options.skip_failing:
+            config = load_config(options.config, (), lambda wanted: None)
+        else:
+            config = load_config(options.config, embedded, lambda wanted: str(find(wanted).name))
         members = [_member(text, config) for text in options.members.split(",") if text.strip()]
     except ExceptionGroup as problems:
         return _fail("\n".join(str(problem) for problem in problems.exceptions), 2)
@@ -94,7 +100,9 @@ def _fail(problem: str, status: int) -> int:
 
 
 def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, skips_failing: bool) -> int:
-    store = make_store(config, InlineWriter(), InlineWriter(), id_of(plugin))
+    # The file of an embedded server needn't name its state machine.
+    machine = id_of(plugin) if skips_failing or "state_machine" in config.places else ""
+    store = make_store(config, InlineWriter(), InlineWriter(), machine)
     recovered = store.open(must_exist=True)
     try:
         try:
