@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from kv_support import Server
-from redis_replies import Pair, Reply
+from redis_replies import Pair
 from test_kv_real_redis import redis_server
 
 from txraft.kv import scripts
@@ -119,6 +119,74 @@ return cjson.encode({1, 2, {a = 1}, 'a/b\n\1"', 1.5, 1e20, true, cjson.null})
 return {cjson.encode({}), cjson.encode({[1] = 1, [3] = 2}), cjson.encode({[1.5] = 1}), cjson.encode('x')}
 return cjson.encode(cjson.decode('{"a": [1, 2.5, "x\\u00e9\\ud83d\\ude00", null], "b": {"c": {}}, "d": false}'))
 return {cjson.decode('[1, null]')[2] == cjson.null, cjson.decode(' -1.5e3 '), cjson.decode('"x"')}
+#!lua flags=no-writes\nreturn redis.call('set', 'a', 1)
+#!lua flags=no-writes\nreturn redis.call('get', 'a')
+#!lua\nreturn redis.call('set', 'a', 1)
+#!lua flags= flags=allow-oom,allow-stale,no-cluster,allow-cross-slot-keys\nerror('x')
+#!lua
+#!lua flags=what\nreturn 1
+#!lua flags=no-writes,\nreturn 1
+#!lua name=x\nreturn 1
+#!luax\nreturn 1
+#!lua "flags=no-writes\nreturn 1
+return {map = {colour = 'red'}}
+return {map = {[1] = {map = {}}, [2.5] = {1}, x = true}}
+return {set = {a = 1, b = false}}
+return {{big_number = '12\r3'}, {verbatim_string = {format = 'markdown', string = 'a'}}, {double = '1'}}
+return {{verbatim_string = {format = 'm', string = ''}}, {double = 1 / 0}, {map = {}, double = 2}}
+return setmetatable({}, {__index = function(_, key) return key == 1 or nil end})
+return {{ok = 'a\0b'}, {err = 'a\r\0b'}}
+redis.setresp(3) return {true, false, redis.call('get', 'none') == nil}
+redis.setresp(3) return {redis.call('hgetall', 'h'), redis.call('smembers', 's'), redis.call('zscore', 'z', 'a')}
+redis.setresp(3) return {redis.call('zrange', 'z', 0, -1, 'withscores'), redis.call('hgetall', 'h').map.a}
+redis.setresp(3) redis.setresp(2) return {false, redis.call('hgetall', 'h')}
+redis.setresp(4)
+redis.setresp()
+return {redis.sha1hex(ARGV), redis.sha1hex(type), redis.sha1hex(nil), redis.sha1hex(true), redis.sha1hex(1.5)}
+return {redis.acl_check_cmd('get', 'a'), redis.breakpoint(), pcall(redis.acl_check_cmd, 'nope')}
+redis.log(9, 'x')
+local zero = 0 return redis.call('echo', -zero)
+error()
+error(true)
+error({err = 5})
+rawset(_G, 'x', 1)
+return unpack({}, 0, 2^31 - 1)
+return unpack({}, -2^31, 2^31 - 1)
+return {unpack({[0] = 1, 2}, 0)}
+local t = {} for i = 1, 7990 do t[i] = 'none' end return #redis.call('mget', unpack(t))
+local t = {} for i = 1, 4001 do t[i] = i % 3 == 0 and {ok = 'x'} or i end return t
+local t = {} t[-2^31] = 1 return {t[-2^31], #t}
+local function f(a, b, c, d, e, ...) return {a, e, select('#', ...)} end return {f(1), f(1, 2, 3, 4, 5, 6)}
+local t = {} function t:m(a, b, c, ...) return {self == t, a, arg.n} end return t:m(1)
+local x = {} return 'a' .. x
+local x return 1 < x
+return {1 .. 2 < '2', 'a' .. 'b' == 'ab', not 1 == 2, -1 .. '', #'ab' .. [[]] --[[ .. ]] .. "\".."} -- ..
+local t, k = {}, 'k' t[k], t[k .. 1], t[ [[x]] ] = 1, 2, 3 return {t.k, t.k1, t.x, ({[k] = 4})[k]}
+local t = setmetatable({}, {__concat = function() return 'c' end, __lt = type}) return {'a' .. t .. 'b', t < t}
+local i = 0 repeat local s = i .. '' i = i + 1 until s .. '' > '2' if i then return i; else return end
+local seen, n = {}, 0 for _, v in next, {{}, {}, a = {}, b = {}} do seen[v], n = true, n + 1 end return n
+return {table.maxn({[7.5] = 1}), table.foreach({a = 1}, function(k) return k end), math.random(1.9, 1)}
+math.randomseed(-7.5) return {math.random(1000), math.random(5, 900)}
+return {('2024-01-02T03:04:05.678Z'):match('(%d+)-(%d+)-(%d+)T(%d+):(%d+):(%d+)%.(%d+)')}
+return (' ' .. ('ab c'):rep(750) .. ' '):match('^%s*(.-)%s*$')
+local s, n = ('xy'):rep(5000), 0 for i = 1, #s do if s:sub(i, i) == 'x' then n = n + 1 end end return n
+local s = '' for i = 1, 5000 do s = s .. 'piece' .. 10000 + i end return #s
+return ('a'):find('[a')
+return {cjson.decode('"a\127\1"'), cjson.encode('\127\200'), cjson._NAME, cjson.new().encode({})}
+return {cjson.encode_keep_buffer(), cjson.encode_max_depth(), cjson.decode_max_depth(), cjson.encode_sparse_array()}
+local json = cjson.new() return {json.encode_keep_buffer(false), json.encode_keep_buffer('on')}
+local json = cjson.new() json.encode_number_precision(3) json.encode_sparse_array(true) return json.encode{[99] = 1 / 3}
+local json = cjson.new() json.encode_invalid_numbers('null') return json.encode({1 / 0})
+local json = cjson.new() json.decode_invalid_numbers(false) return json.decode('[0x1]')
+local json = cjson.new() json.decode_max_depth(1) return json.decode('[[1]]')
+return cjson.encode_keep_buffer('x')
+return cjson.encode_number_precision(15)
+local t = {} t[1] = t return cjson.encode(t)
+return cjson.encode({[true] = 1})
+return cjson.encode({[100] = 1})
+return cjson.encode(0 / 0)
+return cjson.decode({})
+return cjson.decode(('['):rep(1001))
 """
 
 WITH_ARGUMENTS = """
@@ -128,11 +196,14 @@ SCRIPT|EXISTS|E0E1F9FABFC9D4800C877A703B823AC0578FF8DB|x ; SCRIPT|EXISTS ; SCRIP
 EVALSHA_RO|E0E1F9FABFC9D4800C877A703B823AC0578FF8DB|0 ; SCRIPT|FLUSH|sync|x ; SCRIPT|WHAT ; SCRIPT|KILL ; SCRIPT
 EVAL|return 1|0 ; EVALSHA|e0e1f9fabfc9d4800c877a703b823ac0578ff8db|0 ; EVAL_RO|return redis.call('set', 'a', 1)|0
 EVAL_RO|return redis.call('get', 'a')|0 ; EVALSHA_RO|x|0 ; MULTI ; EVAL|return redis.call('incr', KEYS[1])|1|multi
-EVALSHA|abc|0 ; EVAL|return {1, 'a'}|0 ; EXEC
+EVALSHA|abc|0 ; EVAL|return {1, 'a'}|0 ; EXEC ; SCRIPT|FLUSH ; EVAL_RO|return 2|0
+EVALSHA_RO|7f923f79fe76194c868d7e1d0820de36700eb649|0 ; MULTI ; EVAL_RO|return 3|0 ; GET|multi ; EXEC
+MULTI ; CLIENT|SETNAME|x ; DISCARD ; CLIENT|GETNAME ; MULTI ; CLIENT|SETNAME|y ; CLIENT|GETNAME ; EXEC ; CLIENT|GETNAME
+WATCH|a ; SET|a|1 ; MULTI ; CLIENT|SETNAME|z ; EXEC ; CLIENT|GETNAME ; WATCH|a ; MULTI ; CLIENT|SETNAME|w ; EXEC
+CLIENT|GETNAME ; MULTI ; SET|a|2 ; EXEC|now ; EXEC ; EXEC|now ; MULTI ; OBJECT|ENCODNG|a ; EXEC ; MULTI ; MEMORY|USAGE
+EXEC ; MULTI ; SCRIPT|LOAD ; EXEC ; MULTI ; CLIENT|SETNAME ; EXEC ; MULTI ; COMMAND|WHAT ; EXEC ; MULTI ; CONFIG|WHAT
+EXEC ; MULTI ; MEMORY|USAGE|a|WHAT ; PING|a|b ; EXEC ; GET|a
 """
-
-PLACE = re.compile(rb"(, on @user_script:\d+)?\.$")
-"""Redis names the line of more errors."""
 
 
 @pytest.fixture(scope="module")
@@ -143,14 +214,9 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-def without_place(reply: Reply) -> Reply:
-    kind, value = reply
-    return (kind, PLACE.sub(b"", value)) if kind == "-" else reply
-
-
 def check(pair: Pair, *arguments: str) -> None:
     expected, found = pair.ask(arguments)
-    assert without_place(found) == without_place(expected), arguments
+    assert found == expected, arguments
 
 
 @pytest.mark.process
@@ -160,7 +226,10 @@ def test_each_script_gets_the_reply_of_redis(port: int, protocol: int) -> None:
     check(pair, "FLUSHALL")
     check(pair, "SCRIPT", "FLUSH")
     for source in TABLE.strip().split("\n"):
+        source = source.replace("\\n", "\n", 1) if source.startswith("#!") else source
         check(pair, "EVAL", source, "2", "a", "b", "1", "two")
+    check(pair, "EVAL_RO", "#!lua\nreturn 1", "0")
+    check(pair, "SCRIPT", "LOAD", "#!lua flags=what\nreturn 1")
     for line in WITH_ARGUMENTS.strip().replace("\n", " ; ").split(" ; "):
         check(pair, *line.split("|"))
     pair.close()
@@ -190,6 +259,46 @@ def test_random_scripts_get_the_replies_of_redis(port: int, protocol: int) -> No
         text = re.sub("K", lambda _: rng.choice(("'a'", "'b'", "KEYS[1]")), text)
         check(pair, "EVAL", re.sub("V", lambda _: rng.choice(("1", "'x'", "2.5", "ARGV[1]")), text), "1", "c", "-7")
         check(pair, "MGET", "a", "b", "c")
+    pair.close()
+
+
+JSON_PARTS = r"""[ ] { } , : " "a" "b": 1 -1.5e3 0x1p 01 + - . e true false null nan Inf \ \n \u00e9 \ud83d \ude00"""
+PATTERN_PARTS = "a b a . . %a %d %s %W [ab] [^a] []] [ ( ) ( ) () * * + + - - ? ^ $ %bab %f[a] %1 %0 % %% %. 1 %z"
+TRY = """
+local results = {}
+local function add(...) for i = 1, select('#', ...) do results[#results + 1] = tostring((select(i, ...))) end end
+for i = 1, #ARGV, 2 do local text, other = ARGV[i], ARGV[i + 1] %s end
+return results
+"""
+
+
+def mixtures(rng: random.Random, parts: list[str], most: int) -> list[str]:
+    return ["".join(rng.choices(parts, k=rng.randrange(most))) for _ in range(400)]
+
+
+@pytest.mark.process
+def test_random_json_is_decoded_as_in_redis(port: int) -> None:
+    rng, pair = random.Random(1), Pair(port, Server().connect(), 2)
+    source = (
+        TRY
+        % "local ok, value = pcall(cjson.decode, text) if ok then add(pcall(cjson.encode, value)) else add(value) end"
+    )
+    for _ in range(10):
+        check(pair, "EVAL", source, "0", *mixtures(rng, [*JSON_PARTS.split(), " ", "\x7f", "\0"], 7))
+    pair.close()
+
+
+@pytest.mark.process
+def test_random_patterns_match_as_in_redis(port: int) -> None:
+    rng, pair = random.Random(1), Pair(port, Server().connect(), 2)
+    source = TRY % (
+        "add(pcall(string.find, text, other, i % 7 - 2)) add(pcall(string.gsub, text, other, '-'))"
+        "add(pcall(string.match, text, other)) add(pcall(string.gsub, text, other, '<%1%0%%>', 2))"
+        "add((pcall(function() for a, b in text:gmatch(other) do add(a, b) end end)))"
+    )
+    for _ in range(8):
+        pairs = zip(mixtures(rng, list("aaabb1 .^$\0"), 10), mixtures(rng, PATTERN_PARTS.split(), 7), strict=True)
+        check(pair, "EVAL", source, "0", *(part for both in pairs for part in both))
     pair.close()
 
 
@@ -231,6 +340,16 @@ return #('x'):rep('2147483647')
 return #('x'):rep(0 / 0)
 return ('a'):rep(1e6):find(('a'):rep(5e5) .. 'b', 1, true)
 return tostring(cjson.null)
+return redis.call('set', 'j', redis.sha1hex(ARGV) .. redis.sha1hex(type) .. redis.sha1hex(cjson.null))
+local t, r = {}, {} for i = 1, 40 do t[{i}] = i end for _, i in pairs(t) do r[#r + 1] = i end return r
+local t, r = {a = 0}, {} for i = 1, 40 do rawset(t, {}, i) end for _, i in pairs({}), t do r[#r + 1] = i end return r
+local t, r = {a = 0}, {} for i = 1, 40 do t[{}] = i end for _, i in next, t do r[#r + 1] = i end return r
+local t = {a = 0} for i = 1, 40 do t[{}] = i end return {select(2, next(t, 'a'))}
+local t = {} for i = 1, 60 do local o = {} t[o], t['k' .. i] = 1, i t[o] = nil end return cjson.encode(t)
+local t = {[{}] = 1, [type] = 2, a = 3, b = 4} while true do pcall(cjson.encode, t) redis.call('incr', 'k') end
+local t = {} for i = 1, 40 do t[{}] = i end return {map = t}
+local t = {} for i = 1, 50000 do t = {t} end return t
+local f = loadstring('return function(' .. ('a,'):rep(150) .. '...) end')() local function g() f() g() end g()
 """
 
 REPLICA = """
@@ -246,7 +365,10 @@ print(server.machine.snapshot())
 def test_hostile_scripts_end_with_the_same_result_and_state_in_each_process() -> None:
     """Processes have other addresses, and Python other hashes. One of these has run other scripts before."""
     outputs = []
-    for seed, before in (("1", ""), ("2", "from txraft.kv.sandbox import check; check(b'return 1')\n")):
+    for seed, before in (
+        ("1", ""),
+        ("2", "from txraft.kv.metering import metered; [metered(b'%d' % n) for n in range(99)]\n"),
+    ):
         environment = os.environ | {"PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         output = subprocess.check_output([sys.executable, "-c", before + REPLICA], env=environment)
         outputs.append(output.decode().splitlines())
@@ -277,25 +399,31 @@ def test_scripts_ignore_the_locale_of_the_program(tmp_path: pathlib.Path, monkey
 
 
 LACKS_MEMORY = """
-import pathlib, resource
-from txraft.kv.sandbox import run
-run(b"return 1", [], [], bytes)
+import pathlib, resource, sys
+from txraft.kv.fields import pack_fields
+from txraft.kv.machine import KeyValueMachine, Op
+machine = KeyValueMachine()
+machine.apply(1, [bytes([Op.UPGRADE, int(sys.argv[1])])], 0)
+def run(text):
+    return machine.apply(2, [pack_fields(Op.CALL, [b"eval", b"9 9 0", text, b"0"])], 0)
+run(b"return 1")
 pages = int(pathlib.Path("/proc/self/statm").read_text().split()[0])
 limit = pages * resource.getpagesize() + 12 * 2**20
 resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 for source in (b"while true do end", b"local t = {} for i = 1, 25 do t[i] = (i .. ''):rep(6e5) end return #t"):
     for text in (source, b"return pcall(function() " + source + b" end)"):
         try:
-            print(run(text, [], [], bytes))
+            print(run(text))
         except MemoryError:
             print("no memory")
 """
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's limit for memory")
-def test_a_server_without_memory_fails_instead_of_stopping_a_script_that_others_carry_out() -> None:
+@pytest.mark.parametrize("version", ["2", "3"])
+def test_a_server_without_memory_fails_instead_of_stopping_a_script_that_others_carry_out(version: str) -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    output = subprocess.check_output([sys.executable, "-c", LACKS_MEMORY], env=environment, text=True)
+    output = subprocess.check_output([sys.executable, "-c", LACKS_MEMORY, version], env=environment, text=True)
     *stopped, first, second = output.splitlines()
     assert [first, second] == ["no memory"] * 2
     assert ["script stopped" in line for line in stopped] == [True] * 2

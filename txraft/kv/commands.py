@@ -13,6 +13,7 @@ Scripts use this table, too, on every server. So a change of a command needs a n
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any
@@ -46,6 +47,7 @@ from txraft.kv.fields import pack_fields
 from txraft.kv.glob import MAX_PATTERN_BYTES
 from txraft.kv.machine import (
     GET_PREFIX,
+    KeyValueMachine,
     Op,
     Query,
     SetFlag,
@@ -59,7 +61,7 @@ from txraft.kv.machine import (
 )
 from txraft.kv.notifications import psubscribe, punsubscribe, subscribe, unsubscribe
 from txraft.kv.server_info import cluster, config, info, mode_of_cluster_clients, role, time_, wait
-from txraft.kv.transactions import discard, exec_, multi, unwatch, watch
+from txraft.kv.transactions import Transaction, discard, exec_, is_script_query, multi, sources_in, unwatch, watch
 from txraft.kv.values import (
     MIN_INTEGER,
     NOT_AN_INTEGER,
@@ -73,6 +75,8 @@ from txraft.kv.values import (
 from txraft.kv.versions import VERSION
 
 _MAX_COUNT = 2**32 - 1
+
+SCRIPTS_ARE_OFF = Refused(b"ERR scripts are switched off on this server (kv_scripts=no)")
 
 MAX_ARGUMENTS = 20_001
 """The most arguments of a command, including its name. More would take longer than the time between two heartbeats."""
@@ -136,6 +140,9 @@ def wrong_count(session: Session, command: Command, count: int) -> Refused:
     """Return the error for a number of arguments that isn't in `command.counts`."""
     if command.name == "select":
         session.block = WRONG_DATABASE
+    if command.name == "exec":
+        session.transaction, session.watched = None, {}
+        return Refused(b"EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
     if count <= MAX_ARGUMENTS:
         return wrong_arity(command.name)
     return Refused(
@@ -173,21 +180,59 @@ def queue_command(session: Session, arguments: Arguments) -> object:
     if command.kind is Kind.SEARCH:
         transaction.is_broken = True
         return Refused(b"ERR %b may take long, so it is not supported in a transaction" % arguments[0].upper())
-    if command.kind is Kind.LOCAL:
-        result = command.handler(session, arguments)
-        if session.block is not None:
-            transaction.is_broken = True
-            return result
-        transaction.add_result(result)
-        return Status(b"QUEUED")
+    refused = (_queue_local if command.kind is Kind.LOCAL else _queue_request)(session, transaction, command, arguments)
+    transaction.is_broken |= refused is not None
+    return refused or Status(b"QUEUED")
+
+
+def _queue_local(session: Session, transaction: Transaction, command: Command, arguments: Arguments) -> object:
+    """Queue a command that this server answers alone. Return the error if it aborts the transaction."""
+    draft = transaction.draft = transaction.draft or attrs.evolve(session)
+    result = command.handler(draft, arguments)
+    if command.name == "command" and len(arguments) > 1:
+        result = result()
+    if draft.block is not None or draft.is_closing:
+        session.block, session.is_closing = draft.block, draft.is_closing
+        return result
+    if _is_about_subcommand(result):
+        return result
+    transaction.add_result(result)
+    return None
+
+
+_EMPTY_MACHINE = KeyValueMachine()
+_EMPTY_MACHINE.apply(1, [bytes([Op.UPGRADE, VERSION])], 0)
+
+
+def _queue_request(session: Session, transaction: Transaction, command: Command, arguments: Arguments) -> object:
+    """Queue a command for the state machine. Return the error if it aborts the transaction."""
+    name, user = command.name, session.limits.user
+    if name in scripts.NAMES and not session.context.allows_scripts:
+        return SCRIPTS_ARE_OFF
+    if name == "script" and (refused := scripts.wrong_subcommand(arguments[1:])):
+        return refused
     try:
         request = command.handler(session.limits, arguments)
     except WrongRequest as error:
         # In Redis, too, a wrong argument only fails its own command.
         transaction.add_result(error.reply)
+        return None
+    if name in ("memory", "object") and _is_about_subcommand(result := _EMPTY_MACHINE.query(request)):
+        return result
+    # For a user that may only read, not even SCRIPT LOAD takes the transaction's scripts into the log.
+    if is_script_query(user, name) or (name == "script" and not user.may_write):
+        transaction.add_script(request, sources_in(name, arguments))
     else:
         transaction.add_request(command.kind is Kind.WRITE, request)
-    return Status(b"QUEUED")
+    return None
+
+
+def _is_about_subcommand(result: object) -> bool:
+    """Return whether `result` is the error for an unknown subcommand, or for its number of arguments."""
+    return isinstance(result, Refused) and _SUBCOMMAND_ERROR.match(result.text) is not None
+
+
+_SUBCOMMAND_ERROR = re.compile(rb"ERR (?:unknown subcommand|wrong number of arguments for '\w+\|)")
 
 
 def _integer(text: bytes) -> int:

@@ -108,6 +108,7 @@ class Context:
     :ivar started: when this server started, on the monotonic clock.
     :ivar port: the port for clients.
     :ivar run_id: differs after each start.
+    :ivar allows_scripts: `kv_scripts`.
     :ivar logins: None if clients needn't log in.
     """
 
@@ -123,6 +124,7 @@ class Context:
     logins: Logins | None = None
     port: int = 0
     run_id: str = attrs.field(factory=lambda: os.urandom(20).hex())
+    allows_scripts: bool = True
 
 
 @attrs.frozen

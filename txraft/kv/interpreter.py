@@ -155,7 +155,7 @@ class _Strings:
         similar.add(crc32(text))
         comparing = (len(similar) - 1) * (3 + length // 256)
         self.work += comparing
-        return _NOTE_WORK + length // 8 + comparing
+        return _NOTE_WORK + length // 16 + comparing
 
 
 class _Host:
@@ -317,6 +317,6 @@ _SIMPLE: dict[bytes, Callable[[Any], object]] = {
     b"big_number": lambda text: BigNumber(printable(text)),
     b"boolean": lambda number: Boolean(bool(number)),
     b"double": float,
-    b"err": lambda text: Refused(printable(text)),
+    b"err": lambda text: Refused(printable(text.partition(b"\0")[0].strip(b"\r\n"))),
     b"ok": lambda text: Status(printable(text)),
 }

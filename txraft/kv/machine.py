@@ -760,7 +760,7 @@ class KeyValueMachine(Keyspace):
         try:
             if request[0] in _NOT_IN_OTHERS[is_command]:
                 return CORRUPT
-            if is_command and self.is_full:
+            if is_command and self.is_full and _name_of(request) not in _SCRIPTS:
                 if _grows(request):
                     return OUT_OF_MEMORY
                 self.is_full = self.used_bytes > hard_limit(self.max_bytes)

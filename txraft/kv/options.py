@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import attrs
 from twisted.internet.endpoints import quoteStringArgument
 
-from txraft.config.values import PORT, Key, Kind, key, keys_of, milliseconds, size, unknown_key, whole
+from txraft.config.values import PORT, YES_NO, Key, Kind, key, keys_of, milliseconds, size, unknown_key, whole
 from txraft.errors import ConfigError
 from txraft.kv.machine import MAX_OVERHEAD_BYTES
 from txraft.net.addresses import format_address, interface_address, is_wildcard, parse_address
@@ -100,6 +100,12 @@ class KeyValueOptions:
         "How large the data may grow. Above it, writes that add data are refused with OOM. 0 means no limit. The "
         "leader's value counts for all servers. If it is empty, the cluster keeps its limit: 2 GiB for a new cluster, "
         "none for one that txraft 0.2 or earlier has started. Give each server three times as much memory.",
+    )
+    scripts: bool = key(
+        YES_NO,
+        "yes",
+        "Whether this server's clients may use Lua scripts. Set it to no on all servers if no client needs them. A "
+        "server always runs the scripts that are in the log.",
     )
 
     @property

@@ -81,7 +81,7 @@ class KeyValuePlugin:
         clock = cast(IReactorTime, reactor)
         threads: Any = reactor
         node.logins = Logins(node, clock, partial(deferToThreadPool, threads, threads.getThreadPool()), has_keys=True)
-        context = Context(node, machine, limits, logins=node.logins, port=parsed.port)
+        context = Context(node, machine, limits, logins=node.logins, port=parsed.port, allows_scripts=parsed.scripts)
         factory = KeyValueFactory(context, bounds, parsed.max_connections, clock)
         service = KeyValueService(node, factory, parsed.endpoint, parsed.client_address, clock)
         Upkeep(node, machine, parsed.max_state_bytes, clock).setServiceParent(service)

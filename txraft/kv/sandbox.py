@@ -12,6 +12,7 @@ one. Garbage is never collected: `MAX_MEMORY` limits all that a script has ever 
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ NOT_A_SCRIPT = b"ERR Error compiling script"
 
 _MAY_OVERFLOW = re.compile(rb"_G|loadstring|unpack(?!\s*+\(\s*+\w++(?:\.\w++)*+\s*+(?:\)|,\s*+[1-9]\d{0,8}\s*+[,)]))")
 """Finds what may call `unpack` with a first index below 1. Only such a call can crash."""
+_GUARD_BYTES = 1024 * 1024
 _ADDRESS = re.compile(rb"(?:table|function|userdata): 0x[0-9a-f]{7,16}")
 
 
@@ -48,10 +50,18 @@ def run(
     :param request: carries out a command and returns its reply, see `as_reply`, or raises `TooMuch`.
     """
     failures: list[Exception] = []
+    is_guarded = _MAY_OVERFLOW.search(source) is not None
+    # The replies that a guarded run has got, and those of them that the second run hasn't asked for yet.
+    recorded: deque[bytes] = deque()
 
     def call(free_bytes: int, *parts: bytes | float) -> bytes | None:
         try:
-            reply = request([part if isinstance(part, bytes) else b"%.17g" % part for part in parts])
+            if recorded and not is_guarded:
+                reply = recorded.popleft()
+            else:
+                reply = request([part if isinstance(part, bytes) else b"%.17g" % part for part in parts])
+            if is_guarded:
+                recorded.append(reply)
         except Exception as error:
             # The script would get it as an object.
             failures.append(error)
@@ -64,7 +74,13 @@ def run(
 
     given = as_reply([keys, arguments])
     # Lua must not run out of memory before the script starts, since that would end the process.
-    fields = _start(source, call, sha1hex, given) if len(source) + len(given) < MAX_MEMORY // 4 else None
+    if len(source) + len(given) >= MAX_MEMORY // 4:
+        return STOPPED
+    fields, has_overflowed = _start(source, is_guarded, call, sha1hex, given)
+    if fields is None and is_guarded and not has_overflowed and not failures:
+        # The guard takes a little memory, so it had a lower limit. Find the exact end without it.
+        is_guarded = False
+        fields, _ = _start(source, is_guarded, call, sha1hex, given)
     if failures and not isinstance(failures[0], TooMuch):
         raise failures[0]
     return STOPPED if fields is None else _decode(fields)
@@ -72,7 +88,7 @@ def run(
 
 def check(source: bytes) -> Refused | None:
     """Return the error if `source` isn't a Lua script."""
-    fields = _start(source) if len(source) < MAX_MEMORY // 4 else None
+    fields = _start(source, False)[0] if len(source) < MAX_MEMORY // 4 else None
     result = STOPPED if fields is None else _decode(fields)
     return result if isinstance(result, Refused) else None
 
@@ -82,8 +98,8 @@ def as_reply(result: object) -> bytes:
     return b"".join(format_results(RESP2, list(simple_results(RESP2, [result]))))
 
 
-def _start(source: bytes, *arguments: Any) -> bytes | None:
-    """Return the encoded result of the script, or None if it has reached a limit."""
+def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | None, bool]:
+    """Return the encoded result of the script, or None at a limit; and whether the guard has prevented a crash."""
     from lupa.lua51 import LuaError
 
     name = sha1_hex(source)
@@ -93,17 +109,16 @@ def _start(source: bytes, *arguments: Any) -> bytes | None:
         # The script is stopped before. This is for a single large string.
         state = new_state(2 * MAX_MEMORY)
         load = state.execute(b"return loadstring(...)", compiled("version2", b"sandbox"))
-        start = load(MAX_INSTRUCTIONS, MAX_MEMORY, MAX_DEPTH)
-        if _MAY_OVERFLOW.search(source):
-            state.execute(b"return loadstring(...)", compiled("version2_unpack", b"sandbox"))(start)
+        start = load(MAX_INSTRUCTIONS, MAX_MEMORY - is_guarded * _GUARD_BYTES, MAX_DEPTH)
+        guard = is_guarded and state.execute(b"return loadstring(...)", compiled("version2_unpack", b"sandbox"))(start)
         try:
-            fields: bytes = start(source, name, *arguments)
+            fields = start(source, name, *arguments)
         except LuaError as error:
             # The script's own errors are results.
             if NO_MEMORY in str(error):
                 check_machine_memory(state, 2 * MAX_MEMORY)
-            return None
-    return fields
+            fields = None
+    return fields, is_guarded and guard[b"has_overflowed"]
 
 
 def _decode(fields: bytes) -> object:

@@ -12,11 +12,11 @@ from a command, also the error for an unknown one, may only change with the vers
 from __future__ import annotations
 
 import random
+import shlex
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
-from txraft.kv import sandbox
 from txraft.kv.budget import Budget, OverBudget
 from txraft.kv.calls import Access, Call, CallRefused, Given, integer
 from txraft.kv.capacity import OUT_OF_MEMORY
@@ -24,7 +24,6 @@ from txraft.kv.costs import PRICED, Forecast, reply_cost, search_work
 from txraft.kv.fields import CorruptCommand
 from txraft.kv.interpreter import Interpreter
 from txraft.kv.lua_states import sha1_hex
-from txraft.kv.resp import BrokenStream, split_inline
 from txraft.kv.values import Keyspace, Refused, Status, printable, wrong_arity
 from txraft.users import ANYBODY, User
 
@@ -142,6 +141,8 @@ class _CommandsOfVersion2(_Commands):
 
         :raises TooMuch: the script has done more than it may.
         """
+        from txraft.kv import sandbox
+
         self._count(1000 + sum(map(len, arguments)))
         reply = sandbox.as_reply(self._result_of(arguments))
         self._count(len(reply))
@@ -153,6 +154,8 @@ class _CommandsOfVersion2(_Commands):
         return super()._allowed_result(command, is_write, arguments)
 
     def _count(self, work: int) -> None:
+        from txraft.kv import sandbox
+
         self._work += work
         if self._work > MAX_WORK:
             raise sandbox.TooMuch
@@ -235,8 +238,8 @@ def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
     if not newline:
         raise CallRefused(Refused(b"ERR Invalid script shebang"))
     try:
-        engine, *options = split_inline(line[:1024])
-    except BrokenStream:
+        engine, *options = (word.encode("latin-1") for word in shlex.split(line[:1024].decode("latin-1")))
+    except ValueError:
         raise CallRefused(Refused(b"ERR Invalid engine in script shebang")) from None
     if engine != b"#!lua" or len(line) > 1024:
         raise CallRefused(Refused(b"ERR Unexpected engine in script shebang: " + printable(engine)))
@@ -256,6 +259,11 @@ def _has_old_rules(keys: Keyspace) -> bool:
     return keys.version < 3 and keys.budget is None
 
 
+def _budget_of(keys: Keyspace) -> AbstractContextManager[Budget]:
+    """Return the budget of the present transaction or query, or a new one for a script that is an entry."""
+    return Budget() if keys.budget is None else nullcontext(keys.budget)
+
+
 def _interpreter_of(budget: Budget) -> Interpreter:
     budget.interpreter = budget.interpreter or Interpreter(budget)
     return budget.interpreter
@@ -272,7 +280,7 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
         if b"allow-oom" not in flags:
             return OUT_OF_MEMORY
         keys.is_full = False
-    with Budget() if keys.budget is None else nullcontext(keys.budget) as budget:
+    with _budget_of(keys) as budget:
         commands = _BudgetedCommands(keys, context, is_read_only or has_no_writes, budget)
         try:
             budget.spend(len(script) // 2)
@@ -291,6 +299,8 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
 def _run_with_old_rules(
     keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool
 ) -> object:
+    from txraft.kv import sandbox
+
     result = sandbox.run(script, given[0], given[1], _CommandsOfVersion2(keys, context, is_read_only).ask)
     if not (isinstance(result, Refused) and result.text.startswith(sandbox.NOT_A_SCRIPT)):
         keep_script(keys, script)
@@ -321,9 +331,11 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
 def _load(keys: Keyspace, script: bytes) -> object:
     """Keep a script without running it, and return its SHA. A query only checks the script."""
     if _has_old_rules(keys):
+        from txraft.kv import sandbox
+
         return sandbox.check(script) or keep_script(keys, script)
     name, source = sha1_hex(script), _parse_shebang(script)[1]
-    with Budget() if keys.budget is None else nullcontext(keys.budget) as budget:
+    with _budget_of(keys) as budget:
         try:
             problem = _interpreter_of(budget).check(name, source)
         except OverBudget as error:

@@ -45,7 +45,16 @@ from zope.interface import implementer
 from txraft.errors import CommandTooLarge, FatalError, Refusal
 from txraft.kv.access import NO_LOGIN_NOW, WRONG_PASSWORD, check, is_early, login_of, may_change_user, without_login
 from txraft.kv.calls import Steps
-from txraft.kv.commands import COMMANDS, Kind, find_command, queue_command, unknown_command, wrong_count
+from txraft.kv.commands import (
+    COMMANDS,
+    SCRIPTS_ARE_OFF,
+    Command,
+    Kind,
+    find_command,
+    queue_command,
+    unknown_command,
+    wrong_count,
+)
 from txraft.kv.connection import (
     Limits,
     Session,
@@ -56,6 +65,7 @@ from txraft.kv.connection import (
     missing_command,
 )
 from txraft.kv.fields import pack_fields
+from txraft.kv.lua_states import sha1_hex
 from txraft.kv.machine import GET_PREFIX, LAST_OP_OF_VERSION_1, Op, Query, SetFlag, pack_set_with
 from txraft.kv.resp import (
     INVALID,
@@ -69,7 +79,8 @@ from txraft.kv.resp import (
     simple_results,
     split_inline,
 )
-from txraft.kv.transactions import InOrder
+from txraft.kv.scripts import NAMES as SCRIPT_NAMES
+from txraft.kv.transactions import InOrder, is_script_query, pack_loads, sources_in
 from txraft.kv.values import Refused
 from txraft.net.tcp import tune, write_now
 from txraft.users import ANYBODY, User
@@ -100,7 +111,7 @@ LARGE_READ = 4096
 
 
 _LOCAL = Kind.LOCAL  # An attribute of an Enum costs each request as much as a call.
-_CALL = int(Op.CALL)
+_SCRIPT = bytes([Query.SCRIPT])
 _ALONE = (Kind.SEARCH, Kind.IN_ORDER)
 """Requests of these kinds are the only ones at the node for their connection."""
 
@@ -642,7 +653,7 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         elif command.kind is _LOCAL:
             result = command.handler(session, arguments)
             if isinstance(result, InOrder):
-                if not result.is_read:
+                if not result.is_read or result.scripts:
                     self._check_versions()
                 self._add(Kind.IN_ORDER, session.formats, result)
             else:
@@ -651,9 +662,28 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             request = command.handler(self._limits, arguments)
             if request[0] > LAST_OP_OF_VERSION_1 and command.kind is Kind.WRITE:
                 self._check_versions(command.since)
+                if command.name in SCRIPT_NAMES:
+                    self._take_script(command, arguments, request)
+                    return
             self._add(command.kind, session.formats, request)
-            if request[0] == _CALL and command.kind is Kind.WRITE and command.name.startswith("eval"):
-                self._count_script()
+
+    def _take_script(self, command: Command, arguments: list[bytes], request: bytes) -> None:
+        """Add the command of a script. If the script can't write, it becomes a query."""
+        formats = self._session.formats
+        if not self._session.context.allows_scripts:
+            self._reply(SCRIPTS_ARE_OFF)
+        elif not is_script_query(self._limits.user, command.name):
+            self._add(Kind.WRITE, formats, request)
+            self._count_script()
+        elif sources := self._not_stored(sources_in(command.name, arguments)):
+            query = InOrder(lambda: _SCRIPT + request, lambda result: result, is_read=True, scripts=sources)
+            self._add(Kind.IN_ORDER, formats, query)
+        else:
+            self._add(Kind.READ, formats, _SCRIPT + request)
+
+    def _not_stored(self, sources: Sequence[bytes]) -> list[bytes]:
+        stored = self._session.context.machine.scripts
+        return [source for source in dict.fromkeys(sources) if sha1_hex(source) not in stored]
 
     def _count_script(self) -> None:
         """The last request is a script."""
@@ -736,7 +766,8 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
             outcome = self._node.propose_many(batch.requests)
         elif batch.kind is Kind.READ:
             # The node would evaluate all in one turn. So it only confirms that its state is current, see `_read_on`.
-            outcome = self._node.read_many([] if len(batch.requests) > 1 and batch.is_costly else batch.requests)
+            is_sliced = batch.is_costly and (len(batch.requests) > 1 or batch.requests[0].startswith(_SCRIPT))
+            outcome = self._node.read_many([] if is_sliced else batch.requests)
         elif batch.kind is Kind.IN_ORDER:
             outcome = self._ask_in_order(*batch.requests)
         else:
@@ -744,8 +775,27 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         outcome.addBoth(self._ended, batch)
 
     def _ask_in_order(self, request: InOrder) -> Deferred[Any]:
-        asked: Deferred[Any] = (self._node.read if request.is_read else self._node.propose)(request.make())
+        asked: Deferred[Any]
+        if not request.is_read:
+            asked = self._node.propose(request.make())
+        elif (query := request.make())[0] < Query.TRANSACTION:
+            asked = self._node.read(query)
+        else:
+            sources = self._not_stored(request.scripts)
+            # If this fails, EVALSHA answers NOSCRIPT, and the client sends the script again.
+            asked = self._node.propose(pack_loads(sources)) if sources else succeed(None)
+            asked.addBoth(lambda _: self._node.read_many([])).addCallback(lambda _: self._query_in_turn(query))
         return asked.addCallbacks(lambda result: [request.finish(result)], request.fail)
+
+    def _query_in_turn(self, query: bytes) -> Deferred[Any]:
+        """Evaluate a query as soon as a turn has time for it. The node has confirmed its state, as for `_read_on`."""
+        ready: Deferred[Any] = Deferred()
+        ready.addCallback(lambda _: self._node.failure or self._query(query))
+        if self._turn.is_over():
+            self._turn.wait(partial(ready.callback, None))
+        else:
+            ready.callback(None)
+        return ready
 
     def _search(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._node.read_many(requests) if self._is_connected else succeed([])

@@ -64,7 +64,8 @@ core.bad_argument, core.string_argument, core.integer_argument = bad_argument, s
 
 -- Return the line of the script that has caused an error, or nil. Call this from the handler of the error.
 local function line_of_error()
-    for level = 3, 30 do
+    for level = 3, 1100 do
+        charge(10 + level / 4)
         local info = getinfo(level, "Slf")
         if not info or info.func == xpcall then return nil end
         if info.source == "@user_script" then return info.currentline end

@@ -4,8 +4,8 @@
 -- called that many instructions later. The constants are numbers of instructions, here and in version2.lua.
 local start = ...
 local GUARDED, PERIOD, TAIL = 12, 977, 1
-local error, getfenv, pcall, sethook, tonumber, type, unpack
-    = error, getfenv, pcall, debug.sethook, tonumber, type, unpack
+local error, getfenv, pcall, select, sethook, tonumber, type, unpack
+    = error, getfenv, pcall, select, debug.sethook, tonumber, type, unpack
 local yield = coroutine.yield
 
 local function upvalue(f, wanted)
@@ -18,7 +18,7 @@ end
 -- The sandbox has replaced `string.gsub` by a function that counts work.
 local gsub = upvalue(string.gsub, "f")
 local hook, hook_index = upvalue(start, "hook")
-local debt = 0
+local debt, report = 0, {has_overflowed = false}
 
 local function late_hook()
     local wait = debt
@@ -39,8 +39,14 @@ end
 
 local function problem_of(...)
     local t, first, last = ...
-    first, last = tonumber(first or 1), type(t) == "table" and tonumber(last or #t)
-    if first and last and int(last) - int(first) >= 2^31 - 1 then return "too many results to unpack" end
+    first = first == nil and 1 or tonumber(first)
+    last = type(t) == "table" and (last == nil and #t or tonumber(last))
+    if first and last then
+        -- Trying it would let the stack of this coroutine grow, which counts as the script's memory.
+        local count = int(last) - int(first) + 1
+        if count >= 2^31 then report.has_overflowed = true end
+        return count > 0 and count + select("#", ...) > 8000 and "too many results to unpack"
+    end
     local is_ok, problem = pcall(unpack, ...)
     return not is_ok and gsub(problem, "'%?'", "'unpack'")
 end
@@ -74,3 +80,4 @@ debt = 0
 debug.setupvalue(start, hook_index, late_hook)
 local globals = upvalue(start, "globals")
 globals.unpack = guarded
+return report
