@@ -7,6 +7,7 @@ from watched import Watched, verdicts_in
 
 import txraft
 from txraft.core.change import Change
+from txraft.errors import FatalError
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Finding, ServerReport
 from txraft.monitoring.verdict import rough
@@ -59,6 +60,22 @@ def test_a_dead_server_and_a_lost_majority_have_different_verdicts_and_one_line_
     cluster.start(first, second)
     cluster.run(5)
     assert ("warn", cluster.agreed().summary) in verdicts_in(logged) and cluster.agreed().state == "healthy"
+
+
+def test_the_peers_of_a_server_that_stops_by_itself_say_why_until_it_is_back():
+    cluster = Watched()
+    failed = cluster.followers[0]
+    cluster.node(failed).fail_with(FatalError("its log differs from the leader's"))
+    cluster.run(1)
+    [problem] = cluster.verdict(cluster.followers[1]).problems
+    assert f"({failed}, stopped by itself" in problem.sentence
+    assert problem.advice == f"{failed}: Its log differs from the leader's."
+    cluster.crash(failed)
+    cluster.start(failed)
+    cluster.run(2)
+    cluster.crash(failed)
+    cluster.run(1)
+    assert cluster.agreed().problems[0].advice.startswith("Start it again")
 
 
 def test_a_duration_has_one_unit():

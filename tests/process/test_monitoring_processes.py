@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import shutil
 import signal
 import subprocess
@@ -55,7 +56,7 @@ def diverge(victim, leader):
     namespace = {}
     exec(MACHINE, namespace)
     (victim.directory / "be-odd").touch()
-    with connect(namespace["Odd"], [f"127.0.0.1:{leader.client_port}"]) as odd:
+    with connect(namespace["Odd"], f"127.0.0.1:{leader.client_port}") as odd:
         odd.add()
     leader.raftctl("check")
 
@@ -112,7 +113,24 @@ def test_a_wiped_disk(browser, tmp_path, stack):
     wiped.kill()
     shutil.rmtree(wiped.directory / "raft-data")
     wiped.start(stack)
-    assert_told(browser, asked, "Degraded", wiped.id, "data", "`raftctl remove", marked=[wiped])
+    assert_told(
+        browser, asked, "Degraded", "has lost its data", "remove it from the cluster and add it again", marked=[wiped]
+    )
+
+
+def test_a_server_that_stops_by_itself(browser, tmp_path, stack):
+    _, victim, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
+    # Its next write to the log fails.
+    resource.prlimit(victim.process.pid, resource.RLIMIT_FSIZE, (1, 1))
+    assert ask(asked.client_port, "set key value").startswith("OK")
+    assert_told(browser, asked, "Degraded", f"({victim.id}, stopped by itself", "File too large", marked=[victim])
+
+
+def test_a_store_near_its_limit(browser, tmp_path, stack):
+    leader, asked, _ = start_healthy(make_servers(tmp_path, *CALM, "kv_max_state_bytes=1MiB"), stack)
+    for number in range(18):
+        ask(leader.client_port, f"set key{number} {'x' * 50_000}")
+    assert_told(browser, asked, "Degraded", "% of kv_max_state_bytes", "survives 1 more failure")
 
 
 def test_a_full_disk(browser, tmp_path, stack):

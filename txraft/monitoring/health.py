@@ -22,6 +22,7 @@ MANY_LEADERS = 6
 """So many leaders within a minute are a problem. A rolling restart has fewer."""
 
 _LINKED = ("connected", "this server")
+_REFUSED = "handshake refused"
 
 
 @attrs.frozen
@@ -89,6 +90,7 @@ class Health:
         self._warnings = warnings
         self._began = self._looked = seconds()
         self._received: dict[str, tuple[float, ServerReport]] = {}
+        self._failures: dict[str, str] = {}
         self._grace = _Grace()
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
@@ -100,7 +102,10 @@ class Health:
     def receive(self, sender: str, payload: bytes) -> None:
         """Take a peer's report."""
         raft, report = self.node.raft, reports.decode(payload)
-        if raft is not None and report is not None and sender in raft.membership.members:
+        if raft is None or report is None or sender not in raft.membership.members:
+            return
+        self._failures[sender] = report.failure
+        if not report.failure:
             self._received[sender] = self._seconds(), report
 
     def look(self) -> ClusterHealth:
@@ -189,16 +194,24 @@ class Health:
         }
         self._down_since = {server_id: self._down_since.get(server_id, now) for server_id in down}
         return {
-            server_id: Absence(_why_down(member.link), now - self._down_since[server_id])
-            for server_id, member in down.items()
+            server_id: self._absence(member, now - self._down_since[server_id]) for server_id, member in down.items()
         }
+
+    def _absence(self, member: MemberStatus, for_s: float) -> Absence:
+        why = _why_down(member.link)
+        if why == _REFUSED:
+            return Absence(why, for_s, _as_sentence(member.link))
+        if failure := self._failures.get(member.server_id):
+            return Absence("stopped by itself", for_s, _as_sentence(failure))
+        return Absence(why, for_s)
 
     def _slow_reasons(self, status: NodeStatus, down: Mapping[str, Absence], now: float) -> Iterator[Reason]:
         """Yield what blocks nothing now, but shows over time."""
         for member in status.members:
             if member.link in _LINKED or member.server_id in down:
                 continue
-            server_id, why = member.server_id, _why_down(member.link)
+            absence = self._absence(member, 0)
+            server_id, why = member.server_id, absence.detail.rstrip(".") or absence.why
             if member.role.startswith("voter"):
                 sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
                 yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S)
@@ -282,10 +295,14 @@ def _why_down(link: str) -> str:
     """Return the state of a link in few words: "cannot connect: Connection refused" becomes "connection refused"."""
     if link in _LINKED:
         return "no answer to the leader"
-    if link.startswith(("Connection was closed", "Connection to the other side was lost")):
+    if link.startswith(("no answer", "no handshake")):
+        return "no answer"
+    if link.startswith(("Connection was", "Connection to the other side was")):
         return "connection closed"
-    why = link.removeprefix("cannot connect: ").rstrip(".")
-    return why[0].lower() + why[1:] if why[1:2].islower() else why
+    if link.startswith("cannot connect: ") or " " not in link:
+        return link.removeprefix("cannot connect: ").lower()
+    # The server runs, but one side doesn't accept the other. `link` has a whole explanation.
+    return _REFUSED
 
 
 def _as_sentence(text: str) -> str:

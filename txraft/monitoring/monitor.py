@@ -90,10 +90,12 @@ class Monitor(Service):
     def startService(self) -> None:
         """Take reports of peers, and begin to look."""
         super().startService()
-        self._health.node.on_report = self._health.receive
+        node = self._health.node
+        node.on_report = self._health.receive
+        node.on_failing = lambda error: node.send_report(reports.encode(reports.ServerReport(failure=str(error))))
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
-        self._note("start", f"{self._health.node.settings.server_id} started.")
+        self._note("start", f"{node.settings.server_id} started.")
         self._loop.start(LOOK_S, now=False)
 
     def stopService(self) -> None:

@@ -14,6 +14,10 @@ MAX_REPORT_BYTES = 1 << 18
 MAX_SENTENCE = 1000
 
 
+def _sendable(text: str) -> str:
+    return text[:MAX_SENTENCE].encode(errors="replace").decode()
+
+
 @attrs.frozen
 class Finding:
     """
@@ -23,17 +27,22 @@ class Finding:
     """
 
     code: str
-    sentence: str = attrs.field(converter=lambda text: text[:MAX_SENTENCE].encode(errors="replace").decode())
+    sentence: str = attrs.field(converter=_sendable)
     server_id: str = ""
     is_out: bool = False
 
 
 @attrs.frozen
 class Absence:
-    """Why a voter counts as down, such as "connection refused", and for how long the reporting server has known it."""
+    """
+    Why a voter counts as down, such as "connection refused", and for how long the reporting server has known it.
 
-    why: str
+    :ivar detail: the error, if the voter has stopped by itself or is refused. Then a restart is no remedy.
+    """
+
+    why: str = attrs.field(converter=_sendable)
     for_s: float
+    detail: str = attrs.field(default="", converter=_sendable)
 
 
 @attrs.frozen(kw_only=True)
@@ -46,6 +55,7 @@ class ServerReport:
     :ivar lags: of a leader: how many entries each member lacks.
     :ivar writes_per_s: proposals that this server answered in the last second. A leader answers all of the cluster's.
     :ivar latency_s: the mean time of these proposals; None if there were none.
+    :ivar failure: why the server stops by itself. Only its last report has that, and nothing else.
     """
 
     term: int = 0
@@ -59,6 +69,7 @@ class ServerReport:
     lags: dict[str, int] = attrs.field(factory=dict)
     writes_per_s: float = 0.0
     latency_s: float | None = None
+    failure: str = attrs.field(default="", converter=_sendable)
 
 
 def encode(report: ServerReport) -> bytes:

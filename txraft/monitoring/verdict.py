@@ -90,11 +90,13 @@ def leader_in(own_id: str, reports: Mapping[str, ServerReport]) -> str | None:
 def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, Absence]:
     """Return the voters that are down, as the leader sees it, or else the server that knows best."""
     leader_id = leader_in(own_id, reports)
-    witnesses = [reports[server_id] for server_id in (leader_id, own_id, *reports) if server_id in reports]
+    witnesses = [reports[server_id] for server_id in (leader_id or own_id, own_id, *reports) if server_id in reports]
     witness = next(report for report in witnesses if report.leader_id == leader_id)
     # The witness may have restarted since.
     return {
-        server_id: Absence(absence.why, max(each.down.get(server_id, absence).for_s for each in reports.values()))
+        server_id: attrs.evolve(
+            absence, for_s=max(each.down.get(server_id, absence).for_s for each in reports.values())
+        )
         for server_id, absence in sorted(witness.down.items())
     }
 
@@ -143,20 +145,21 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
         for server_id, each in down.items()
     )
     missing = -spare_voters(membership, down)
+    advice = [f"{server_id}: {each.detail}" for server_id, each in down.items() if each.detail]
+    gone = [server_id for server_id, each in down.items() if not each.detail]
+    which = "it" if len(down) == 1 else gone[0] if len(gone) == 1 else "them"
+    if gone:
+        some = f"at least {missing} of " if 0 < missing < len(gone) else ""
+        advice.append(f"Start {some}{which} again, or repair {'its' if len(gone) == 1 else 'the'} network.")
     if missing > 0:
-        advice = (
-            f"Start {'it' if len(down) == 1 else f'at least {missing} of them'} again, or repair the network. If a "
-            "majority is lost for good, see `raftctl recover --help`."
-        )
-    elif len(down) == 1:
-        advice = (
-            f"Start it again, or repair its network. If it is lost for good, run `raftctl replace {next(iter(down))} "
-            "NEW`."
-        )
-    else:
-        advice = "Start them again, or repair their network. If one is lost for good, use `raftctl replace`."
+        advice.append("If a majority is lost for good, see `raftctl recover --help`.")
+    elif len(gone) == 1:
+        advice.append(f"If it is lost for good, run `raftctl replace {gone[0]} NEW`.")
+    elif gone:
+        advice.append("If one is lost for good, use `raftctl replace`.")
     code = "no_majority" if missing > 0 else "voters_down"
-    return Problem(code, f"{count_down(membership, len(down))} ({details}).", advice, tuple(down), is_out=False)
+    sentence = f"{count_down(membership, len(down))} ({details})."
+    return Problem(code, sentence, " ".join(advice), tuple(down), is_out=False)
 
 
 def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:

@@ -98,6 +98,7 @@ class RaftNode(Service):
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
     :ivar checks: functions that tell what else is wrong with this server. Append yours.
     :ivar on_report: called with the sender and the payload of each `Report` of another server.
+    :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
 
     _log = Logger()
@@ -111,6 +112,7 @@ class RaftNode(Service):
     _peers_key: tuple[object, ...] = ()
 
     logins: Logins | None = None
+    on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
         self,
@@ -625,6 +627,9 @@ class RaftNode(Service):
             self._store.bar(str(error)).addErrback(self._not_barred)
         failure = error if isinstance(error, FatalError) else FatalError(f"{type(error).__name__}: {error}")
         self.failure = failure
+        if self.on_failing is not None:
+            with self._log.failuresHandled("cannot tell the peers why this server stops"):
+                self.on_failing(failure)
         self._enter(Phase.FAILED)
         if failure is not error or isinstance(error, MachineError):
             # Other messages say all. The cause of a machine's exception has the traceback into the machine.
