@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from txraft.codec import PROTOCOL_VERSION, Hello, decode_hello, encode_hello, encode_message
+from txraft.core.levels import Level
 from txraft.core.messages import Message
 from txraft.framing import Splitter, frame
 
@@ -28,6 +29,7 @@ def hello(sender: str, receiver: str, cluster_id: str = "", incarnation: int = 1
             "server_id": sender,
             "receiver_id": receiver,
             "incarnation": incarnation,
+            "level": max(Level),
             **fields,
         }
     )

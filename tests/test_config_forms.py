@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from txraft.config import report
+from txraft.config.embedded import as_overrides
 from txraft.config.keys import KEYS
 from txraft.config.reading import NotInDns, load_config, parse_config
 from txraft.config.values import PATH
@@ -150,6 +151,11 @@ def test_a_log_that_an_earlier_release_took_literally_stays_in_use(tmp_path):
     (tmp_path / "log;.0000000000000001").touch()
     config = parse("data_dir=.\nlog_file=log;", path=str(tmp_path / "raft.conf"))
     assert (config.log_file, len(config.warnings)) == (str(tmp_path / "log;"), 1)
+
+
+@pytest.mark.parametrize("path", ["/srv/a ; b", "/srv/a #1", '/srv/"a"', "/srv/ann's;"])
+def test_a_path_from_a_program_has_no_comment(path):
+    assert parse("", *as_overrides({"data_dir": path})).data_dir == path
 
 
 def test_keys_of_the_key_value_store_take_the_same_forms():

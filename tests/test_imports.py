@@ -170,6 +170,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "txraft.sessions": ("txraft.comparisons", "txraft.results", "txraft.errors", "txraft.users"),
     "txraft.node.forking": ("txraft.errors",),
     "txraft.admin.cli.backup": (
+        "txraft.config.values",
         "txraft.config.sources",
         "txraft.admin",
         "txraft.config.keys",

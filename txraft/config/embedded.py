@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import load_config
 from txraft.config.sources import from_file
-from txraft.config.values import PATH
+from txraft.config.values import PATH, in_quotes
 
 FILE = "embedded.conf"
 
@@ -29,6 +29,8 @@ def as_overrides(settings: Mapping[str, object]) -> list[str]:
 def _text(name: str, value: object) -> str:
     if value is None or value is False:
         return "off" if name.endswith("_port") else "" if value is None else "no"
+    if name in KEYS and KEYS[name].kind is PATH:
+        return in_quotes(value)
     if isinstance(value, list | tuple):
         return ",".join(map(str, value))
     return "yes" if value is True else str(value)
@@ -64,7 +66,7 @@ def _lines(config: Config, reference: str) -> Iterator[str]:
     for name, text in texts.items():
         is_path = name in KEYS and KEYS[name].kind is PATH and getattr(config, name) is not None
         if is_path:
-            yield f'{name}="{getattr(config, name)}"'
+            yield f"{name}={in_quotes(getattr(config, name))}"
         elif text:
             yield f"{name}={text}"
 

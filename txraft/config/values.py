@@ -100,6 +100,11 @@ class Key:
         return f"{name}={text} means {number} milliseconds; write {number}s for seconds, or {number}ms if it is right"
 
 
+def in_quotes(path: object) -> str:
+    """Return a path from a program or a command line as a setting's value, in which `#` and `;` begin no comment."""
+    return f"'{path}'" if '"' in str(path) else f'"{path}"'
+
+
 def _unwrap(text: str, kind: Kind) -> str:
     """Return a value without its quotes and its `; comment`."""
     if quoted := _QUOTED.fullmatch(text):

@@ -25,6 +25,7 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config, parse_config
 from txraft.config.sources import FILE_VARIABLE, default_file
+from txraft.config.values import in_quotes
 from txraft.core.cluster_id import first_epoch
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
@@ -276,7 +277,7 @@ def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlug
         raise ConfigError("no data directory is given; use --config or --data-dir")
     overrides = []
     if options.data_dir is not None:
-        overrides.append(f"data_dir={os.path.abspath(options.data_dir)}")
+        overrides.append(f"data_dir={in_quotes(os.path.abspath(options.data_dir))}")
     if options.server_id is not None:
         overrides.append(f"server_id={options.server_id}")
     if options.cluster_name is not None:

@@ -30,6 +30,7 @@ from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config
+from txraft.config.sources import default_file
 from txraft.core.cluster_id import next_epoch, recoveries
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
@@ -52,7 +53,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "without this server are lost. The command first shows the data and the risks, and changes nothing until you "
         "type the cluster's name."
     )
-    parser.add_argument("--config", required=True, metavar="FILE", help="raft.conf of the stopped server")
+    parser.add_argument(
+        "--config",
+        metavar="FILE",
+        help="raft.conf of the stopped server (default: the one that `twistd raftcore` would read here)",
+    )
     parser.add_argument(
         "--members",
         default="",
@@ -71,14 +76,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run `raftctl recover`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
-    find = functools.cache(find_state_machine)
+    find, path = functools.cache(find_state_machine), options.config or default_file()
     try:
         # Only `--skip-failing` needs the class of an embedded server, which may be hard to import.
-        embedded = machine_overrides(options.config)
+        embedded = machine_overrides(path)
         if embedded and not options.skip_failing:
-            config = load_config(options.config, (), lambda wanted: None)
+            config = load_config(path, (), lambda wanted: None)
         else:
-            config = load_config(options.config, embedded, lambda wanted: str(find(wanted).name))
+            config = load_config(path, embedded, lambda wanted: str(find(wanted).name))
         members = [_member(text, config) for text in options.members.split(",") if text.strip()]
     except ExceptionGroup as problems:
         return _fail("\n".join(str(problem) for problem in problems.exceptions), 2)
