@@ -52,6 +52,7 @@ NAVIGATION = {
         "users",
         "backup",
         "lost-servers",
+        "identity",
         "troubleshoot",
         "configure",
         "admin",
@@ -61,7 +62,7 @@ NAVIGATION = {
 }
 """The sidebar: pages of docs/ by heading."""
 
-DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls", "docs/removals"]
+DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls"]
 
 
 def add_navigation(app, docname, source):

@@ -82,17 +82,16 @@ class Config:
     servers: tuple[str, ...] = key(
         ADDRESS_LIST,
         None,
-        "The first members of a new cluster. For a cluster of one, name only this server. For more, write the same "
-        "list on each of them. Remove this line on a server that you will add to a running cluster. Once a server is a "
-        "member, it ignores this key and cluster_name, so you may change them or leave them as they are. An address "
-        "without a port has this server's rpc_port.",
+        "The servers of the cluster. Write the same list on each of them, and leave it there. They bootstrap a new "
+        "cluster when all of them have answered, are empty, and have the same list. Any other empty server waits for "
+        "`raftctl add`. A server with data ignores this key and cluster_name. An address without a port has this "
+        "server's rpc_port.",
     )
     cluster_name: str = key(
         NAME,
         "txraft",
-        "Name of a new cluster. Servers of different clusters refuse to talk to each other. Give each of your clusters "
-        "a name of its own. It has no effect on a server that you add to a running cluster. `raftctl recover` asks you "
-        "to type this name.",
+        "Name of a new cluster. Servers bootstrap a cluster together only if they have the same one. It has no effect "
+        "on a server that you add to a running cluster. `raftctl recover` asks you to type this name.",
     )
     server_catch_up_rounds: int = key(
         whole(1, 1000),
@@ -440,12 +439,12 @@ class Config:
 
     @property
     def founders(self) -> tuple[str, ...]:
-        """The first members of the cluster that this server founds, or () if it will be added to one."""
+        """The servers with which this one bootstraps a cluster if all are empty, or () if it isn't listed."""
         return self.servers if self.server_id in self.servers else ()
 
     @property
     def cluster_id(self) -> str:
-        """The id of the cluster that this server founds, or empty if it will be added to one."""
+        """A digest of `cluster_name` and `founders`, or empty. The cluster gets its real id from its entry 1."""
         return cluster_id_of(self.cluster_name, self.founders) if self.founders else ""
 
     def located(self, error: ConfigError) -> ConfigError:
@@ -460,7 +459,7 @@ KEYS: dict[str, Key] = keys_of(Config)
 
 
 def cluster_id_of(cluster_name: str, servers: Iterable[str]) -> str:
-    """Return the id of the cluster with this name and these first members, in any order: 32 hexadecimal digits."""
+    """Return a digest of this name and these servers, in any order: 32 hexadecimal digits."""
     # Names and server ids contain no newline, so different lists never make the same text.
     text = "\n".join([cluster_name, *sorted(servers)])
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

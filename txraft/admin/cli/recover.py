@@ -5,7 +5,7 @@ Operators need this after a majority of the voters is lost for good, or after th
 server.
 
 The server must be stopped. It becomes a new cluster with what is on its disk. For this, recovery appends a membership
-entry in a new term, and gives the cluster a new id (a new epoch), so that the old members are refused from then on.
+entry in a new term, and gives the cluster a new id, so that the old members are refused from then on.
 Nothing is changed before the user has typed the cluster's name.
 
 If the state machine raises an exception at an entry, all servers stop there, at every start. Then `--skip-failing`
@@ -185,8 +185,8 @@ def _risks(remains: Remains) -> Iterator[str]:
         yield f"{server_id} is not a voter, so it may be far behind the others."
     yield "Old members that still run may serve clients without this server. Stop them first, for good."
     yield (
-        "The new cluster refuses the old members. To use such a server again, empty its data directory, remove "
-        "`servers` from its raft.conf, start it, and add it."
+        "The new cluster refuses the old members. To use such a server again, empty its data directory, "
+        "start it, and add it."
     )
 
 
@@ -206,10 +206,7 @@ def _next_steps(plan: RecoveryPlan) -> Iterator[str]:
     others = [other for other in plan.membership.next_voters if other != server_id]
     if others:
         # The leader waits only for a few seconds for new servers, because no other change is possible meanwhile.
-        yield (
-            "Then start the other members, with empty data directories and without `servers` in raft.conf, and run "
-            f"`raftctl add {' '.join(others)}`."
-        )
+        yield (f"Then start the other members, with empty data directories, and run `raftctl add {' '.join(others)}`.")
     else:
         yield "Then add servers with empty data directories: `raftctl add`."
 
