@@ -12,7 +12,7 @@ from txraft.core.change import Change
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
-from txraft.errors import ChangeRefused, Stopped
+from txraft.errors import ChangeRefused, OutdatedData, Stopped
 from txraft.interfaces import Identity, Recovered
 from txraft.node.identity import REDIAL_S, without_stored_wish
 from txraft.testing.cluster import Cluster
@@ -248,3 +248,22 @@ def test_a_server_of_another_cluster_in_the_list_keeps_the_others_from_bootstrap
     cluster.run(3)
     assert are_empty(cluster, "s1", "s2")
     assert "s3 has data" in why(cluster, "s1")
+
+
+@pytest.mark.parametrize(("is_alone", "stops"), [(True, True), (False, False)])
+def test_a_server_that_has_bootstrapped_alone_stops_at_a_claim_only_while_it_is_alone(is_alone, stops):
+    cluster = with_data(size=1, passive=1)
+    node = cluster.node("s1")
+    if not is_alone:
+        cluster.start("s2")
+        result(cluster, node.change_membership(Change(learners=("s2",))))
+    node.belonging.claimed("'s9'")
+    assert isinstance(node.failure, OutdatedData) is stops
+
+
+def test_the_last_of_several_founders_goes_on_at_a_claim():
+    cluster = with_data()
+    node = cluster.leader()
+    result(cluster, node.change_membership(Change(removed=tuple({*cluster.ids} - {node.settings.server_id}))))
+    node.belonging.claimed("'s9'")
+    assert node.failure is None

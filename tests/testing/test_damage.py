@@ -126,23 +126,12 @@ def test_a_wiped_server_is_ignored():
     assert cluster.run_until(lambda: cluster.node(follower).raft.applied_index >= 21, 5)
 
 
-def test_a_server_is_only_wiped_if_all_others_remember_it():
-    """A server forgets the others' data directories when it stops."""
-    cluster, damage = running_cluster()
-    cluster.crash("s1")
-    assert damage.wipe("s2") is None
-    cluster.network.partition(["s1"], ["s2", "s3"])
-    cluster.start("s1")
-    assert damage.wipe("s2") is None
-
-
 def test_a_server_of_another_cluster_is_ignored():
     """M16, N11."""
     cluster, damage = running_cluster()
     assert damage.join_wrong_cluster("s2") == "wrong cluster"
     cluster.run(2)
     assert cluster.node("s2").raft.commit_index == 0
-    assert damage.join_wrong_cluster("s3") is None, "two of them would be a majority"
 
 
 def test_a_copy_of_another_servers_disk_is_refused():

@@ -27,22 +27,9 @@ def run(*lines: str) -> tuple[Simulation, dict[str, int]]:
 def test_a_removed_server_gets_an_empty_disk_and_is_added_again():
     """M10."""
     simulation, done = run("2000 renew leader-0 s2", "6000 client leader-0 write k1")
-    server = simulation.cluster.servers["s2"]
     assert (done["renew"], done["renewed"], done["change: done"], done["M10"]) == (1, 1, 2, 1)
-    assert server.is_renewed
     assert "s2" in simulation.cluster._rafts["s2"].membership.voters
     assert not simulation.cluster.is_founder("s2")
-
-
-def test_a_member_never_gets_an_empty_disk():
-    simulation = Simulation(CALM, [])
-    cluster = simulation.cluster
-    cluster.start()
-    cluster.elect()
-    cluster.run(1)
-    incarnation = cluster.node("s2").identity.incarnation
-    assert not simulation.faults.renew("s2")
-    assert cluster.node("s2").identity.incarnation == incarnation
 
 
 def test_a_member_is_reached_at_its_new_address():

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import NoReturn
 
 from txraft.core.candidate import Candidate, PreCandidate
@@ -337,6 +338,8 @@ class _Seen:
         self.durable_term = 0
         self.lost_in_term = -1
         self.wiped_at: int | None = None
+        self.wiped: list[tuple[Raft, dict[int, str]]] = []
+        """The server's lost data directories, with their votes. What they had promised may still be on its way."""
         self.matches: dict[str, tuple[Progress, int]] = {}
         self.judged: tuple[int, Membership] | None = None
         self.state: tuple[object, ...] = ()
@@ -403,8 +406,9 @@ class ClusterInvariants:
 
     def note_wipe(self, server_id: str) -> None:
         """Note that a server has lost its whole disk. It comes back as a new server that has promised nothing."""
+        old, new = self._seen[server_id], _Seen()
+        new.wiped = [*old.wiped, (old.raft, old.votes)] if old.raft is not None else old.wiped
         self.note_loss(server_id)
-        new = _Seen()
         new.lost_in_term = self._seen[server_id].lost_in_term
         new.wiped_at = len(self._committed) - 1
         self._seen[server_id] = new
@@ -579,7 +583,11 @@ class ClusterInvariants:
 
     def _check_elected(self, raft: Raft) -> None:
         """Check that a quorum has voted for the leader, and that these votes are durable."""
-        votes = {server_id: seen.votes.get(raft.term) == raft.server_id for server_id, seen in self._seen.items()}
+        votes = {}
+        for server_id, seen in self._seen.items():
+            named = raft.membership.incarnation(server_id)
+            given = next((given for wiped, given in seen.wiped if named and wiped.incarnation == named), seen.votes)
+            votes[server_id] = given.get(raft.term) == raft.server_id
         is_elected = vote_result(raft.membership, votes) is VoteResult.WON
         require(is_elected, "Election Safety: a leader that was not elected", raft.server_id, raft.term, votes)
 
@@ -617,6 +625,8 @@ class ClusterInvariants:
         """Return whether a server has lost what it had acknowledged to this leader. Adding it again ends that."""
         if server_id not in self._seen or raft.term > self._seen[server_id].lost_in_term:
             return False
+        if any(wiped.incarnation == raft.incarnations.get(server_id) for wiped, _ in self._seen[server_id].wiped):
+            return True
         wiped_at = self._seen[server_id].wiped_at
         is_added = wiped_at is not None and server_id not in raft.memberships.at(wiped_at).members
         return not (is_added and server_id in raft.membership.members)
@@ -641,13 +651,15 @@ class ClusterInvariants:
         return peer.log.durable_index >= index and peer.log.matches(index, leader.terms[index])
 
     def _check_durable_quorum(self, raft: Raft, index: int, rafts: Mapping[str, Raft]) -> None:
-        def durable(server_id: str) -> int:
-            peer = rafts.get(server_id)
-            is_same = peer is not None and peer.log.durable_index >= index
-            return index if is_same and peer is not None and peer.log.term(index) == raft.log.term(index) else 0
+        def durable(membership: Membership, server_id: str) -> int:
+            named = membership.incarnation(server_id)
+            disks = [rafts.get(server_id), *(wiped for wiped, _ in self._seen[server_id].wiped)]
+            logs = [disk.log for disk in disks if disk is not None and named in (0, disk.incarnation)]
+            has_it = any(log.durable_index >= index and log.term(index) == raft.log.term(index) for log in logs)
+            return index if has_it else 0
 
         # A later membership also decides on earlier entries, since it is in force as soon as it is appended.
-        reached = max(committed_index(membership, durable) for membership in raft.memberships.since(index))
+        reached = max(committed_index(one, partial(durable, one)) for one in raft.memberships.since(index))
         require(reached >= index, "committed without a durable quorum", raft.server_id, index)
 
     def _check_electable(self, rafts: Mapping[str, Raft]) -> None:

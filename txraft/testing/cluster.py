@@ -18,6 +18,7 @@ from txraft.core.errors import InvariantBroken
 from txraft.core.follower import Follower
 from txraft.core.invariants import ClusterInvariants, SentMessages, require
 from txraft.core.leader import Leader
+from txraft.core.membership import Membership
 from txraft.core.messages import AppendEntriesResponse, Message
 from txraft.core.quorum import is_quorum
 from txraft.core.raft import Raft
@@ -31,6 +32,7 @@ from txraft.storage.store import LogStore
 from txraft.testing.clock import ProcessClock, SimulatedClock
 from txraft.testing.disk import FakeDisk, Halted
 from txraft.testing.forker import FakeForker
+from txraft.testing.founding import SecondCluster
 from txraft.testing.machine_truth import Record, Witness
 from txraft.testing.network import Network, SimulatedTransport
 from txraft.testing.recording import RecordingMachine
@@ -50,6 +52,7 @@ class Cluster:
     :ivar network: use this to cut links, and to drop or delay messages.
     :ivar on_start: called with each server that has started with its own disk, before it receives a message.
     :ivar on_crash: called with each such server just before it crashes.
+    :ivar on_bootstrap: called with a server's id and the entry 1 that it is about to write.
     :ivar record: the commands that the machines received, and the rows of docs/pitfalls.md that the disks have reached.
     :ivar segment_bytes: size of log segments, for servers that start from now on. Small, to get many segments.
     """
@@ -78,6 +81,8 @@ class Cluster:
         self.segment_bytes = 4 * 1024
         self.on_start: Callable[[Server], None] = lambda server: None
         self.on_crash: Callable[[Server], None] = lambda server: None
+        self.on_bootstrap: Callable[[str, Membership], None] = lambda server_id, first: None
+        self._first_entry: Membership | None = None
         self._make_machine = machine_of or (lambda server_id: machine())
         self._broken: InvariantBroken | None = None
         self._settings = {"log_keep_entries": 0, **settings}
@@ -155,6 +160,7 @@ class Cluster:
             raise
         raft = node.raft
         assert raft is not None
+        raft.bootstrap = functools.partial(self._bootstrap, server.server_id, raft.bootstrap)  # type: ignore[method-assign]
         if server.own_disk is None:
             self._rafts[server.server_id], self._stores[server.server_id] = raft, store
             self._changed[server.server_id] = None
@@ -162,6 +168,14 @@ class Cluster:
             raft.tick = functools.partial(self._tick, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
+
+    def _bootstrap(self, server_id: str, bootstrap: Callable[[Membership], None], membership: Membership) -> None:
+        with self._judging():
+            self.on_bootstrap(server_id, membership)
+        self._first_entry = self._first_entry or membership
+        if membership != self._first_entry:
+            self._broken = self._broken or SecondCluster(membership)
+        bootstrap(membership)
 
     def _tick(self, raft: Raft, tick: Callable[[], None]) -> None:
         """Give a server its tick. Most followers only count it, and then needn't be checked."""
@@ -171,13 +185,17 @@ class Cluster:
             self._changed.pop(raft.server_id, None)
 
     def _node_settings(self, server: Server) -> NodeSettings:
-        listed = self.founders if self.is_founder(server.server_id) else ()
         return NodeSettings(
             server_id=server.server_id,
-            bootstrap=listed if server.listed is None else server.listed,
+            bootstrap=self.listed(server.server_id),
             cluster_id=server.cluster_id,
             **self._settings,
         )
+
+    def listed(self, server_id: str) -> tuple[str, ...]:
+        """Return `servers` in a server's raft.conf."""
+        edited = self.servers[server_id].listed
+        return edited if edited is not None else self.founders if self.is_founder(server_id) else ()
 
     def is_founder(self, server_id: str) -> bool:
         """Return whether this server forms the cluster with the other founders if its disk is empty."""
@@ -313,12 +331,19 @@ class Cluster:
         possible = self._invariants.possible_memberships(self._rafts.values())
         return any(server_id in membership.members for membership in possible)
 
-    def is_pinned(self, server_id: str) -> bool:
-        """Return whether all founders have started, and each log on disk with this voter names its data directory."""
-        on_disk = [raft.memberships.at(raft.log.durable_index) for raft in self._rafts.values()]
-        return {*self.founders} <= self._rafts.keys() and all(
-            membership.incarnation(server_id) for membership in on_disk if membership.is_voter(server_id)
-        )
+    def is_named(self, server_id: str) -> bool:
+        """Return whether the log names a data directory for this server, before and after any change in progress."""
+        possible = self._invariants.possible_memberships(self._rafts.values())
+        return self.has_committed and all(membership.incarnation(server_id) for membership in possible)
+
+    def wiped_members(self) -> list[str]:
+        """Return the members, before or after any change in progress, whose data directory is gone."""
+        possible = self._invariants.possible_memberships(self._rafts.values())
+        leader = self.leader()
+        # The log doesn't name the directory of a server that catches up.
+        met = leader.raft.incarnations if leader is not None and leader.raft is not None else {}
+        named = {(member, one.incarnation(member) or met.get(member)) for one in possible for member in one.members}
+        return sorted({member for member, number in named if number and number != self._rafts[member].incarnation})
 
     def note_loss(self, server_id: str) -> None:
         """
@@ -335,11 +360,7 @@ class Cluster:
         return self._invariants.last_loss_term
 
     def wipe(self, server_id: str) -> None:
-        """
-        Replace the disk of a stopped server with an empty one. Allowed only if `is_held_by_others`.
-
-        The server then starts as a new one. A founder starts as a founder again.
-        """
+        """Replace the disk of a stopped server with an empty one. Its raft.conf stays."""
         server = self.servers[server_id]
         assert server.node is None, f"{server_id} runs"
         server.disk = FakeDisk(self._split_rng())

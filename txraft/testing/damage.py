@@ -2,8 +2,8 @@
 Damaged and foreign disks: flipped bits, lost writes, wiped disks, and disks of another server or cluster.
 
 Raft survives the loss of a server's durable entries only if a quorum of the other servers has them. So the simulation
-only causes damage that a server can't notice if that is the case. Then every lost entry is a bug. No other server keeps
-a copy of the votes, so writes to the state file are never lost unnoticed.
+loses single writes only if that is the case. Then every lost entry is a bug. No other server keeps a copy of the votes,
+so writes to the state file are never lost unnoticed. A whole disk may be lost at any time: that makes a new server.
 """
 
 from __future__ import annotations
@@ -12,9 +12,7 @@ import random
 
 from txraft.core.invariants import require
 from txraft.core.log import EntryKind
-from txraft.core.membership import Membership
 from txraft.errors import StorageError
-from txraft.interfaces import Identity
 from txraft.storage.snapshots import last_entry_of
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
@@ -130,77 +128,36 @@ class Damage:
 
     def wipe(self, server_id: str) -> str | None:
         """
-        Start a server with an empty disk. The others must refuse it.
+        Start a member with an empty disk, until `end` gives it its own back. It must have no influence.
 
-        They only do so while they remember its old disk. So all must be running, and have completed a handshake with
-        it. Call `end` before one of them stops.
+        With an empty disk, a new server may be added, and a list of one may bootstrap. `lose_disk` does that.
         """
         cluster = self._cluster
-        wiped = cluster.servers[server_id].node
-        others = [server for other, server in cluster.servers.items() if other != server_id]
-        # Passive servers have no vote. A membership change in progress could make the others forget the old disk.
-        members = [server for server in others if server.node is None or self._membership(server).members]
-        is_settled = all(self._is_settled_member(server_id, server) for server in members)
-        if wiped is None or self._begins_alone(server_id) or not (members and is_settled):
-            return None
-        if not all(self._remembers(server, wiped.identity) for server in members):
+        if self._begins_alone(server_id) or not cluster.is_named(server_id):
             return None
         self._down(server_id)
         cluster.put_in(server_id, FakeDisk(random.Random(self._rng.getrandbits(64))))
         return "wiped disk"
 
-    def renew(self, server_id: str) -> str | None:
-        """
-        Give a removed server an empty disk for good, as operators do. Sometimes they forget to remove `servers`.
+    def lose_disk(self, server_id: str) -> str:
+        """Give any server an empty disk for good, whatever the others know or need. Its `servers` stays."""
+        self._down(server_id)
+        self._cluster.wipe(server_id)
+        self._cluster.start(server_id)
+        return "lost disk"
 
-        This isn't done while any server might still need its votes or entries, such as one that doesn't know of the
-        removal.
-        """
-        cluster, server = self._cluster, self._down(server_id)
-        try:
-            is_free = not cluster.is_member(server_id) and cluster.is_held_by_others(server_id)
-        except StorageError:
-            return None
-        if is_free:
-            server.is_renewed = not (self._may_stay_founder(server_id) and self._rng.random() < 0.5)
-            cluster.wipe(server_id)
-        cluster.start(server_id)
-        return "renewed" if is_free else None
-
-    def _may_stay_founder(self, server_id: str) -> bool:
-        """
-        Return whether the cluster must stay safe if this server keeps `servers` in its raft.conf after a wipe.
-
-        Otherwise, the wiped server could be part of a majority that looks like a cluster at its first start.
-        """
-        cluster = self._cluster
-        return cluster.is_founder(server_id) and not self._begins_alone(server_id) and cluster.is_pinned(server_id)
+    def renew(self, server_id: str) -> str:
+        """Give a server that was removed an empty disk, as operators do. Some of them remove its `servers`."""
+        self._cluster.servers[server_id].is_renewed = self._rng.random() < 0.5
+        self.lose_disk(server_id)
+        return "renewed"
 
     def _begins_alone(self, server_id: str) -> bool:
-        """Return whether this server would form a new cluster alone if its disk were empty."""
-        return self._cluster.founders == (server_id,) and self._cluster.is_founder(server_id)
-
-    @staticmethod
-    def _membership(server: Server) -> Membership:
-        assert server.node is not None and server.node.raft is not None, server.server_id
-        return server.node.raft.membership
-
-    def _is_settled_member(self, server_id: str, server: Server) -> bool:
-        """Return whether `server` knows `server_id` as a member, and knows of no membership change in progress."""
-        if server.node is None:
-            return False
-        membership = self._membership(server)
-        return server_id in membership.members and not membership.is_changing
-
-    @staticmethod
-    def _remembers(server: Server, identity: Identity) -> bool:
-        return server.node is not None and server.transport is not None and server.transport.knows(identity)
+        """Return whether this server would bootstrap a cluster alone if its disk were empty."""
+        return self._cluster.listed(server_id) == (server_id,)
 
     def join_wrong_cluster(self, server_id: str) -> str | None:
-        """Start a server with an empty disk, as a founder of another cluster."""
-        is_founder = self._cluster.is_founder(server_id)
-        if self._is_anybody_out_of_place() or self._begins_alone(server_id) or not is_founder:
-            return None
+        """Start a server with the disk of another cluster."""
         self._down(server_id)
         disk = FakeDisk(random.Random(self._rng.getrandbits(64)))
         self._cluster.put_in(server_id, disk, cluster_id="another")
@@ -243,9 +200,6 @@ class Damage:
             require(not has_data, "a server started with another state machine", server_id)
             self._cluster.crash(server_id)
         server.machine_id = before
-
-    def _is_anybody_out_of_place(self) -> bool:
-        return any(server.own_disk is not None for server in self._cluster.servers.values())
 
     def end(self) -> None:
         """Restart all servers that run with another disk, with their own disks."""

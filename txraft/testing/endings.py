@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 
 from txraft.core.change import DEPARTURE_TIMEOUTS, Change
 from txraft.core.cluster_id import has_epoch
+from txraft.core.errors import InvariantBroken
 from txraft.core.invariants import require
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -30,8 +31,9 @@ from txraft.testing.workload import PROBES, Workload
 LEADER_WITHIN = 10
 COMMIT_WITHIN = 20
 STABLE_FOR = 5
+REPAIR_WITHIN = 40
 PATIENCE = 2
-"""These four are in units of the longest election timeout."""
+"""These five are in units of the longest election timeout."""
 
 QUICK_WRITE_S = 0.01
 SUPERVISE_S = 0.05
@@ -72,6 +74,29 @@ class Endings:
         if self._is_supervised:
             self._restart_failed()
             self._cluster.clock.callLater(SUPERVISE_S, self._supervise)
+
+    def repair(self) -> bool:
+        """
+        Remove the members that have lost their disks, as an operator does. That ends all faults, if there are any such.
+
+        Return False if the cluster has lost its majority for good, or has yet to be bootstrapped by lists that differ.
+        """
+        cluster = self._cluster
+        if not cluster.has_committed and len({cluster.listed(server_id) for server_id in cluster.founders}) > 1:
+            return False
+        if not cluster.wiped_members():
+            return cluster.has_committed or cluster.listed(cluster.founders[0]) == cluster.founders
+        self._leave_connected(cluster.ids)
+        for _ in range(REPAIR_WITHIN):
+            wiped, leader = cluster.wiped_members(), cluster.leader()
+            intact = [each for each in cluster.ids if each not in wiped and not self._has_lost_its_log(each)]
+            if not wiped or not cluster.is_quorum(intact):
+                self._is_supervised = False
+                return not wiped
+            if leader is not None:
+                leader.change_membership(Change(removed=tuple(wiped))).addErrback(lambda _: None)
+            cluster.run(self._election_s)
+        raise InvariantBroken(f"servers that had lost their disks were not removed in time: {cluster.wiped_members()}")
 
     def safety(self) -> None:
         """Check nothing more: the faults continue to the end."""

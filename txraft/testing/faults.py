@@ -384,9 +384,17 @@ class Faults:
         server = self._servers[server_id]
         if server.node is None or server.disk.is_full:
             return False
-        done = self._damage.renew(server_id)
-        self.counts["renewed"] += done is not None
-        return done is not None
+        self.counts[self._damage.renew(server_id)] += 1
+        return True
+
+    def do_lose_disk(self, server_id: str) -> None:
+        self._do_damage(self._damage.lose_disk, server_id)
+
+    def do_edit_servers(self, where: str, listed: str) -> None:
+        """Write `servers=listed` into the raft.conf of one server, or of `all`. It counts from the next start on."""
+        self.counts["edited servers"] += 1
+        for server_id in self._cluster.ids if where == "all" else (where,):
+            self._servers[server_id].listed = tuple(listed.split(","))
 
     def do_wrong_cluster(self, server_id: str) -> None:
         self._do_damage(self._damage.join_wrong_cluster, server_id)

@@ -158,6 +158,30 @@ PROFILES = {
         at_leader=0.1,
         weights=(("renew", 10), ("change", 6), ("bounce", 6), ("blip", 3), ("isolate", 1), ("heal", 2), ("disk", 1)),
     ),
+    # Any server loses its disk at any time, and `servers` is edited. Operators remove some servers and add them again.
+    "founding": Profile(
+        seconds=8.0,
+        servers=(1, 2, 3, 3, 3, 5),
+        spares=(1, 2),
+        late_founders=0.3,
+        requests_per_s=20.0,
+        faults_per_s=6.0,
+        weights=(
+            ("lose-disk", 2),
+            ("edit-servers", 2),
+            ("change", 6),
+            ("renew", 4),
+            ("bounce", 6),
+            ("halt", 1),
+            ("crash", 1),
+            ("start", 3),
+            ("blip", 4),
+            ("isolate", 1),
+            ("heal", 3),
+            ("disk", 1),
+            ("snapshot", 1),
+        ),
+    ),
     # Leaders add servers that may not even run, and lead long enough to notice.
     "newcomers": Profile(
         servers=(1, 3),

@@ -136,6 +136,9 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
             return (_draw_asked(rng), *_draw_change(rng, ids))
         case "transfer" | "renew":
             return (_draw_asked(rng), rng.choice(ids))
+        case "edit-servers":
+            listed = ids if rng.random() < 0.6 else sorted(rng.sample(ids, rng.randint(1, len(ids))))
+            return (rng.choice(("all", "all", target)), ",".join(listed))
         case "clock":
             return (target, rng.choice(("0.8", "1.0", "1.25")))
         case "slow-apply":

@@ -32,6 +32,7 @@ from txraft.node import RaftNode
 from txraft.testing.cluster import Cluster
 from txraft.testing.coverage.watch import Coverage
 from txraft.testing.endings import Endings
+from txraft.testing.founding import SecondCluster, check_bootstrap, require_noticed
 from txraft.testing.leases import LeaseClients
 from txraft.testing.machines import MachineWorkload
 from txraft.testing.open_requests import OpenRequests
@@ -241,6 +242,17 @@ class Simulation:
         :raises AssertionError: an invariant was broken, the clients' history is wrong, or an ending missed its
             deadline.
         """
+        self.cluster.on_bootstrap = partial(check_bootstrap, self.cluster)
+        try:
+            self._run()
+        except SecondCluster as second:
+            self.faults.counts["second cluster"] += 1
+            self.faults.counts["second cluster stopped"] += require_noticed(self.cluster, second.membership)
+        unexpected = [*self.workload.outcomes.unexpected, *self.operators.outcomes.unexpected]
+        require(not unexpected, "a request failed with an unexpected exception", *unexpected)
+        return self._report(is_undecided=not self.workload.check_history())
+
+    def _run(self) -> None:
         cluster = self.cluster
         self._start_all()
         cluster.true_time = TrueTime() if PROFILES[self.options.profile].has_leases else None
@@ -263,17 +275,18 @@ class Simulation:
         if self.options.ending == "agreement" or any(action.kind in KINDS for action in self.schedule):
             # A cluster refuses an earlier release once it has been without one.
             self.faults.upgrade()
-        getattr(self._endings, self.options.ending)()
+        ending = self.options.ending
+        if ending != "safety" and not self._endings.repair():
+            self.faults.counts["lost for good"] += 1
+            ending = "safety"
+        getattr(self._endings, ending)()
         cluster.run(self._election_s)
-        if self.options.ending == "agreement":
+        if ending == "agreement":
             self._open.require_none("a request got no answer after all faults had ended")
         self._ask_before_stopping()
         cluster.check_replay()
         cluster.stop()
         self._open.require_none("a request's Deferred never fired")
-        unexpected = [*self.workload.outcomes.unexpected, *self.operators.outcomes.unexpected]
-        require(not unexpected, "a request failed with an unexpected exception", *unexpected)
-        return self._report(is_undecided=not self.workload.check_history())
 
     def _start_all(self) -> None:
         """
