@@ -40,21 +40,23 @@ class User:
     :ivar may_write: False: this user may only read. A user that may write may also read, because most writes return
         something.
     :ivar prefix: this user may only use keys that begin with it.
+    :ivar may_run_scripts: False: this user may use neither EVAL nor the other commands for Lua scripts.
     """
 
     name: str
     password: str = attrs.field(default="", repr=False)
     may_write: bool = True
     prefix: bytes = b""
+    may_run_scripts: bool = True
 
     @property
     def is_limited(self) -> bool:
         """Whether there is something that this user may not do."""
-        return not self.may_write or bool(self.prefix)
+        return not self.may_write or bool(self.prefix) or not self.may_run_scripts
 
     def has_rights_of(self, other: User) -> bool:
         """Return whether both may do the same."""
-        return (self.may_write, self.prefix) == (other.may_write, other.prefix)
+        return attrs.evolve(self, name=other.name, password=other.password) == other
 
 
 ANYBODY = User("")
@@ -76,6 +78,9 @@ class _Part(IntFlag):
     MAY_WRITE = 2
     MAY_NOT_WRITE = 4
     PREFIX = 8
+    # Since 0.3.
+    MAY_RUN_SCRIPTS = 16
+    MAY_NOT_RUN_SCRIPTS = 32
 
 
 @attrs.frozen
@@ -87,10 +92,13 @@ class UserChange:
     password: str | None = attrs.field(default=None, repr=False)
     may_write: bool | None = None
     prefix: bytes | None = None
+    may_run_scripts: bool | None = None
 
     @classmethod
     def adding(cls, user: User) -> UserChange:
-        return cls(ChangeKind.ADD, user.name, user.password, user.may_write, user.prefix)
+        # Without the flag for scripts, 0.2 can read the entry.
+        may_run_scripts = None if user.may_run_scripts else False
+        return cls(ChangeKind.ADD, user.name, user.password, user.may_write, user.prefix, may_run_scripts)
 
     def encode(self) -> bytes:
         parts = _Part.PASSWORD if self.password is not None else _Part(0)
@@ -98,6 +106,8 @@ class UserChange:
             parts |= _Part.MAY_WRITE if self.may_write else _Part.MAY_NOT_WRITE
         if self.prefix is not None:
             parts |= _Part.PREFIX
+        if self.may_run_scripts is not None:
+            parts |= _Part.MAY_RUN_SCRIPTS if self.may_run_scripts else _Part.MAY_NOT_RUN_SCRIPTS
         name, password, prefix = self.name.encode(), (self.password or "").encode(), self.prefix or b""
         head = _HEAD.pack(self.kind, parts, len(name), len(password), len(prefix))
         return LETTER + head + name + password + prefix
@@ -118,10 +128,11 @@ class UserChange:
         for length in lengths:
             texts.append(data[at : at + length])
             at += length
-        if at > len(data) or flags >= 16:
+        if at > len(data) or flags >= 64:
             raise ValueError("a change of users is damaged, or this version doesn't know it")
         parts = _Part(flags)
         may_write = bool(parts & _Part.MAY_WRITE) if parts & (_Part.MAY_WRITE | _Part.MAY_NOT_WRITE) else None
+        about_scripts = parts & (_Part.MAY_RUN_SCRIPTS | _Part.MAY_NOT_RUN_SCRIPTS)
         name, password, prefix = texts
         return cls(
             ChangeKind(kind),
@@ -129,6 +140,7 @@ class UserChange:
             password.decode() if parts & _Part.PASSWORD else None,
             may_write,
             prefix if parts & _Part.PREFIX else None,
+            about_scripts == _Part.MAY_RUN_SCRIPTS if about_scripts else None,
         ), at
 
     def of(self, user: User) -> User:
@@ -138,6 +150,7 @@ class UserChange:
             user.password if self.password is None else self.password,
             user.may_write if self.may_write is None else self.may_write,
             user.prefix if self.prefix is None else self.prefix,
+            user.may_run_scripts if self.may_run_scripts is None else self.may_run_scripts,
         )
 
 

@@ -35,6 +35,13 @@ def test_users_are_added_changed_listed_and_removed() -> None:
     assert admin.post("/v1/users/remove", {"name": "default", "last": True}).json == {"users": []}
 
 
+def test_a_user_is_denied_scripts_and_allowed_them_again() -> None:
+    admin, denied = started(), {"may_run_scripts": False}
+    assert admin.post("/v1/users/add", {"name": "alice", "password": HASH} | denied).json == {"users": [ALICE | denied]}
+    assert admin.post("/v1/users/change", {"name": "alice", "prefix": ""}).json == {"users": [ALICE | denied]}
+    assert admin.post("/v1/users/change", {"name": "alice", "may_run_scripts": True}).json == {"users": [ALICE]}
+
+
 def test_a_repeated_request_succeeds() -> None:
     """`raftctl` repeats it if the leader died before it answered."""
     admin = started()

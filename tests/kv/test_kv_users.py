@@ -385,3 +385,17 @@ def test_the_answers_are_those_of_redis(tmp_path):
 def _without_hello(replies: bytes) -> list[bytes]:
     """Return the lines, without numbers, lengths and the exact version."""
     return [line for line in replies.splitlines() if not line.startswith((b":", b"$", b"7.0"))]
+
+
+def test_a_user_that_is_denied_scripts_may_do_everything_else() -> None:
+    _, client = filled(User("plain", HASH, may_run_scripts=False))
+    for request in (("EVAL", GET, 1, "a:n"), ("EVALSHA_RO", SHA, 1, "a:n"), ("SCRIPT", "LOAD", GET)):
+        assert client.ask(*request).startswith(b"-NOPERM ")
+        assert b"-EXECABORT " in client.send(resp("MULTI") + resp(*request) + resp("EXEC"))
+    assert client.ask("INCR", "a:n") + client.ask("FLUSHALL") == b":6\r\n+OK\r\n"
+
+
+def test_a_user_is_disconnected_when_it_is_denied_scripts() -> None:
+    server, client = filled(User("plain", HASH))
+    server.change(UserChange(ChangeKind.CHANGE, "plain", may_run_scripts=False))
+    assert client.transport.disconnecting

@@ -31,7 +31,7 @@ from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.membership import ChangePlan, Constitution, already_so
 from txraft.node.snapshots import HeldSnapshot
 from txraft.passwords import PasswordHash, check_user
-from txraft.users import DEFAULT, ChangeKind, UserChange
+from txraft.users import DEFAULT, ChangeKind, User, UserChange
 
 Answer = dict[str, Any]
 
@@ -288,7 +288,8 @@ class Operations:
 
     def users(self) -> Deferred[Answer]:
         """
-        Fires with the `users` of the cluster. Each has `name`, `has_password`, `may_write` and `prefix`.
+        Fires with the `users` of the cluster. Each has `name`, `has_password`, `may_write` and `prefix`. A user that is
+        denied scripts also has `may_run_scripts`, which is false.
 
         Fails with `NotLeader` if this server belongs to no cluster, or can't catch up after its start.
         """
@@ -305,25 +306,33 @@ class Operations:
                     "has_password": bool(user.password),
                     "may_write": user.may_write,
                     "prefix": _text(user.prefix),
+                    **({} if user.may_run_scripts else {"may_run_scripts": False}),
                 }
                 for user in self.node.sessions.users
             ]
         }
 
-    def add_user(self, name: str, password: str, may_write: bool = True, prefix: str = "") -> Deferred[Answer]:
+    def add_user(
+        self, name: str, password: str, may_write: bool = True, prefix: str = "", may_run_scripts: bool = True
+    ) -> Deferred[Answer]:
         """
         Add a user. Fires like `users` when that is committed. Fails like `Logins.change`, or with `BadRequest`.
 
         :param password: a hash from `txraft.passwords`. Only the user `default` can do without, with an empty one.
         """
-        return self._change_user(UserChange(ChangeKind.ADD, name, password, may_write, prefix.encode()))
+        return self._change_user(UserChange.adding(User(name, password, may_write, prefix.encode(), may_run_scripts)))
 
     def change_user(
-        self, name: str, password: str | None = None, may_write: bool | None = None, prefix: str | None = None
+        self,
+        name: str,
+        password: str | None = None,
+        may_write: bool | None = None,
+        prefix: str | None = None,
+        may_run_scripts: bool | None = None,
     ) -> Deferred[Answer]:
         """Change a user. An argument that is None changes nothing. See `add_user`."""
         new_prefix = None if prefix is None else prefix.encode()
-        return self._change_user(UserChange(ChangeKind.CHANGE, name, password, may_write, new_prefix))
+        return self._change_user(UserChange(ChangeKind.CHANGE, name, password, may_write, new_prefix, may_run_scripts))
 
     def remove_user(self, name: str, last: bool = False) -> Deferred[Answer]:
         """Remove a user. See `add_user`. `last` must be true for the last one, because all clients then get in."""

@@ -34,13 +34,15 @@ _EARLY = frozenset(
 """A server answers these also before it knows the users, because they say how it is."""
 
 _SCRIPTS = ("eval", "eval_ro", "evalsha", "evalsha_ro")
-"""Everybody may run a script. What it does is checked as it runs."""
+"""A script needs no right to write. What it does is checked as it runs."""
 
 
 def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused | None:
     """Return why `user` may not use a command with these arguments, or None. They have a valid number."""
     if not user.is_limited:
         return None
+    if not user.may_run_scripts and command.name in (*_SCRIPTS, "script"):
+        return _no_command(command)
     # SCRIPT is a write, but loading a script changes no key.
     is_harmless = command.name in _SCRIPTS or (command.name == "script" and arguments[1].upper() != b"FLUSH")
     if command.kind is Kind.WRITE and not user.may_write and not is_harmless:

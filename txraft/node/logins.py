@@ -260,7 +260,10 @@ class Logins:
         refusal = self._refusal_of(change)
         if refusal:
             raise UserRefused(refusal)
-        outdated = [] if self._users.is_used else self._node.upgrades.behind(Level.V0_2)
+        upgrades = self._node.upgrades
+        outdated = [] if self._users.is_used else upgrades.behind(Level.V0_2)
+        if change.may_run_scripts is not None and not upgrades.all_know(Level.V0_3):
+            outdated = upgrades.behind(Level.V0_3)
         if outdated:
             raise UserRefused(
                 f"{', '.join(outdated)} must first run this version of txraft; upgrade or start these servers, or "
@@ -271,6 +274,8 @@ class Logins:
     def _refusal_of(self, change: UserChange) -> str:
         if change.prefix and not self.has_keys:
             return "this state machine has no keys, so a user can't be limited to some of them"
+        if change.may_run_scripts is not None and not self.has_keys:
+            return "this state machine has no scripts, so a user can't be denied them"
         if change.kind is ChangeKind.ADD and len(self._users) >= MAX_USERS:
             return f"there are {MAX_USERS} users; remove some first"
         return ""

@@ -48,6 +48,12 @@ def _add_action(actions: Any, name: str, summary: str, description: str) -> argp
     rights.add_argument("--read-only", dest="may_write", action="store_false", default=None, help="allow no changes")
     rights.add_argument("--read-write", dest="may_write", action="store_true", help="allow changes (default for add)")
     parser.add_argument(
+        "--scripts",
+        dest="may_run_scripts",
+        action=argparse.BooleanOptionalAction,
+        help="allow Lua scripts (default for add), or deny them",
+    )
+    parser.add_argument(
         "--keys", dest="prefix", metavar="PREFIX", help="allow only keys that begin like this; '' allows all keys"
     )
     parser.add_argument(
@@ -93,14 +99,16 @@ def _body(options: argparse.Namespace) -> Answer:
         return {"name": options.name, "last": options.last}
     if (options.prefix or "").endswith("*"):
         raise ValueError(f"--keys takes the beginning of the keys, not a pattern; use --keys '{options.prefix[:-1]}'")
-    given = {"may_write": options.may_write, "prefix": options.prefix}
+    given = {"may_write": options.may_write, "prefix": options.prefix, "may_run_scripts": options.may_run_scripts}
     if options.no_password:
         given["password"] = ""
     elif options.action == "add" or options.password:
         given["password"] = str(PasswordHash.of(ask_password(options.name)))
     body = {name: value for name, value in given.items() if value is not None}
     if not body:
-        raise ValueError("nothing to change; use --password, --read-only, --read-write or --keys")
+        raise ValueError(
+            "nothing to change; use --password, --read-only, --read-write, --scripts, --no-scripts or --keys"
+        )
     return {"name": options.name, **body}
 
 
@@ -116,7 +124,8 @@ def _lines(answer: Answer) -> list[str]:
     rows = [
         (
             user["name"],
-            "read and write" if user["may_write"] else "read",
+            ("read and write" if user["may_write"] else "read")
+            + ("" if user.get("may_run_scripts", True) else ", no scripts"),
             f"{user['prefix']}*" if user["prefix"] else "all",
             "yes" if user["has_password"] else "none",
         )

@@ -88,6 +88,7 @@ _ENTRY["properties"]["payload"] = {**_TEXT, "description": "the first 4096 bytes
 _USER = closed_object(
     {"name": _TEXT, "has_password": {"type": "boolean"}, "may_write": {"type": "boolean"}, "prefix": _TEXT}
 )
+_USER["properties"]["may_run_scripts"] = {"type": "boolean", "description": "only present if it is false"}
 _LOG = dict.fromkeys(("first_index", "last_index", "commit_index", "applied_index"), _INDEX)
 _PLANNED = closed_object({"server_id": _TEXT, "is_reachable": {"type": "boolean"}, "detail": _TEXT})
 _ERROR = closed_object(
@@ -203,6 +204,7 @@ _RIGHTS: dict[str, Schema] = {
     "password": {**_TEXT, "description": "the hash of the password, scrypt$N$r$p$salt$key; see txraft.passwords"},
     "may_write": {"type": "boolean", "description": "false: the user may only read"},
     "prefix": {**_TEXT, "description": "the user may only use keys that begin like this"},
+    "may_run_scripts": {"type": "boolean", "description": "false: the user may not use Lua scripts"},
 }
 
 
