@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable
 
 import pytest
+from cryptography import x509
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint
@@ -22,7 +23,7 @@ from txraft.admin.cli.connection import http_maker
 from txraft.config.reading import load_config
 from txraft.errors import ConfigError
 from txraft.net.certificates import Pair, make_server_certificate
-from txraft.net.connections import Link
+from txraft.net.connections import Link, impostor_refusal
 from txraft.net.tcp import tune
 from txraft.net.tls import Tls, client_credentials
 from txraft.tap import make_tls, read_tls_dir
@@ -277,3 +278,11 @@ class ConnectionTests(TestCase):
                 await dial(US).connect(Factory.forProtocol(lambda: client))  # noqa: B023
                 await client.lost
             self.assertEqual(received, expected)
+
+
+def test_a_certificate_without_a_server_id_may_claim_none(own, monkeypatch):
+    """N10. The cluster's authority also signs certificates for clients and operators."""
+    certificate = x509.load_pem_x509_certificate((own / "ca.pem").read_bytes())
+    monkeypatch.setattr("txraft.net.connections.certificate_of", lambda transport: certificate)
+    refusal = impostor_refusal(object(), OTHER)
+    assert refusal == f"the peer says that it is '{OTHER}', but its certificate is for 'a client'"

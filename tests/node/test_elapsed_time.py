@@ -152,3 +152,16 @@ def test_time_begins_although_a_founder_has_never_had_an_entry():
     take_lease(cluster)
     cluster.run(LEASE_S + 0.2)
     assert ended(cluster) == [1, 1]
+
+
+def test_a_restart_of_all_servers_prolongs_any_timer_by_a_minute_at_most():
+    cluster = with_lease(size=1, min_election_timeout=5000, max_election_timeout=9000, heartbeat_rate=4000)
+    ends_ms = cluster.node("s1").raft.elapsed_ms + 100_000
+    # Not by a command, because this machine's leases are short. The machine of the next process gets no lease.
+    cluster.servers["s1"].machine.leases["k"] = ends_ms
+    [last_index] = last_indexes(cluster)
+    cluster.run(75)
+    assert last_indexes(cluster) == {last_index + 1}
+    cluster.crash("s1")
+    cluster.start("s1")
+    assert ends_ms - cluster.elect().raft.elapsed_ms == pytest.approx(40_000, abs=1000)

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.change import Change
 from txraft.core.log import EntryKind
-from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOutcome, ReadIndex
+from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
 from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.forwarding import WINDOW, Inbox, Outbox
@@ -256,3 +256,38 @@ def test_a_founder_that_waits_for_an_older_cluster_refuses_requests_in_time():
     cluster.node("s1").propose(b"x").addErrback(lambda failure: ended.append(failure.value))
     assert cluster.run_until(lambda: ended, 0.5)
     assert isinstance(ended[0], NotLeader)
+
+
+def test_a_read_index_for_an_earlier_process_answers_no_read():
+    """C11. Each process counts its reads from 1, and the index may be from before an acknowledged write."""
+    cluster, leader, follower = led()
+    leader_id, follower_id = leader.settings.server_id, follower.settings.server_id
+    outcome(follower.read(b""))
+    cluster.run(0.1)
+    late = ReadIndexResponse(leader.raft.term, follower._forwarder._read_stream, 1, leader.raft.commit_index)
+    cluster.crash(follower_id)
+    cluster.start(follower_id)
+    cluster.run(0.5)
+    cluster.network.cut(follower_id, leader_id)
+    read = outcome(cluster.node(follower_id).read(b""))
+    cluster.run(0.01)
+    cluster.servers[follower_id].transport.receive(leader_id, late)
+    cluster.run(0.01)
+    assert read == []
+
+
+def test_a_command_that_may_be_in_a_snapshot_is_not_sent_again():
+    """C11. The follower can't look for the command in its log."""
+    cluster, leader, follower = led()
+    [third] = [node for node in cluster.running() if node not in (leader, follower)]
+    written = outcome(follower.propose(b"a"))
+    cluster.network.cut(leader.settings.server_id, follower.settings.server_id)
+    assert cluster.run_until(lambda: cluster.servers[third.settings.server_id].machine.commands == [b"a"], 1)
+    third.take_snapshot()
+    assert cluster.run_until(lambda: third.raft.log.base_index > follower.raft.log.last_index, 1)
+    cluster.crash(leader.settings.server_id)
+    assert cluster.run_until(lambda: bool(written), 5)
+    cluster.run(1)
+    assert follower.snapshots.receiver.received_count == 1
+    assert [server.machine.commands for server in cluster.servers.values()] == [[b"a"]] * 3
+    assert isinstance(written[0], OutcomeUnknown)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from txraft.core.change import Change
+from txraft.core.levels import Level
 from txraft.kv.machine import KeyValueMachine, pack_set
+from txraft.kv.versions import VERSION
 from txraft.testing.cluster import Cluster
 
 
@@ -35,4 +38,78 @@ def test_a_leader_that_has_yet_to_apply_its_log_waits_for_old_servers():
     install(2, "s3")
     cluster.start("s3")
     cluster.run(2)
-    assert [server.machine.version_in_force for server in cluster.servers.values()] == [2, 2, 2]
+    assert [server.machine.version_in_force for server in cluster.servers.values()] == [VERSION] * 3
+
+
+def versions(cluster: Cluster) -> set[int]:
+    return {server.machine.version_in_force for server in cluster.servers.values()}
+
+
+def test_an_upgrade_waits_for_learners():
+    """A learner applies the log, too."""
+    new: list[str] = []
+    cluster = Cluster(passive=1, machine_of=lambda server_id: KeyValueMachine() if server_id in new else OldMachine())
+
+    def install(server_id: str) -> None:
+        new.append(server_id)
+        cluster.crash(server_id)
+        cluster.servers[server_id].machine_id = "kv/2"
+        cluster.start(server_id)
+        cluster.run(1)
+
+    for server in cluster.servers.values():
+        server.machine_id = "kv/1"
+    cluster.start()
+    cluster.elect().propose(pack_set(b"a", b"1"))
+    cluster.elect().change_membership(Change(learners=("s4",)))
+    cluster.run(1)
+    for server_id in ("s1", "s2", "s3"):
+        install(server_id)
+    assert versions(cluster) == {1}
+    install("s4")
+    assert versions(cluster) == {VERSION}
+
+
+def test_an_upgrade_that_was_lost_is_proposed_again():
+    cluster = Cluster(machine=OldMachine)
+    cluster.start()
+    leader = cluster.elect()
+    leader_id = leader.settings.server_id
+    leader.propose(pack_set(b"a", b"1"))
+    cluster.run(1)
+    cluster.network.partition([leader_id], [other for other in cluster.ids if other != leader_id])
+    last_index = leader.raft.log.last_index
+    # Only this server ever proposes the upgrade.
+    cluster.servers[leader_id].machine.__class__ = KeyValueMachine
+    cluster.run(1)
+    assert leader.raft.log.last_index == last_index + 1
+    cluster.network.heal()
+    cluster.run(1)
+    assert versions(cluster) == {1}
+    cluster.elect().transfer_leadership(leader_id)
+    cluster.run(1)
+    assert versions(cluster) == {VERSION}
+
+
+def test_checksums_begin_when_the_last_member_is_upgraded_and_then_stay():
+    cluster = Cluster()
+    cluster.servers["s3"].is_old = True
+    cluster.start()
+    cluster.elect()
+    cluster.run(1)
+    assert [node.raft.snapshot_meta().chain for node in cluster.running()] == [b""] * 3, "release 0.2 can read it"
+    assert not any(node.upgrades.all_know(Level.V0_3) for node in cluster.running())
+    cluster.crash("s3")
+    cluster.servers["s3"].is_old = False
+    cluster.start("s3")
+    cluster.run(1)
+    [checksum] = {node.raft.log.chain.last for node in cluster.running()}
+    assert checksum
+    cluster.node("s1").take_snapshot()
+    cluster.run(1)
+    for server_id in cluster.ids:
+        cluster.crash(server_id)
+    for server_id in ("s1", "s2"):
+        cluster.start(server_id)
+        assert cluster.node(server_id).upgrades.all_know(Level.V0_3), "from the snapshot, or from the log"
+        assert cluster.node(server_id).raft.log.chain.last == checksum

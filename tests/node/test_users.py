@@ -347,3 +347,19 @@ def test_an_unknown_user_takes_as_long_as_a_wrong_password():
         assert outcome(cluster, logins.login("10.0.0.9", name, b"wrong")) is None
         times.append(round(cluster.clock.seconds() - began, 3))
     assert times == [WRONG_S] * 2
+
+
+def test_a_login_fails_if_the_password_changes_while_it_is_checked():
+    cluster, leader, logins = started()
+    outcome(cluster, logins.change(UserChange.adding(BOB)))
+    hashed: Deferred[None] = Deferred()
+
+    def slowly(check: Callable[[], bool]) -> Deferred[bool]:
+        return execute(check) if hashed.called else hashed.addCallback(lambda _: check())
+
+    logins = with_logins(leader, cluster, slowly)
+    login = logins.login("10.0.0.1", "bob", SECRET)
+    other = str(PasswordHash.of(b"another password", cost=2))
+    assert outcome(cluster, logins.change(UserChange(ChangeKind.CHANGE, "bob", password=other))) is None
+    hashed.callback(None)
+    assert outcome(cluster, login) is None
