@@ -184,7 +184,7 @@ def test_the_log_has_pages():
     for link in links:
         assert admin.ask("GET", link).code == 200
     shown = Reader(admin.ask("GET", "/stat?first=11&count=5&payloads=true").text)
-    assert [f"entry-{number}" in shown.words for number in (6, 7, 11, 12)] == [False, True, True, False]
+    assert [f"entry-{number}" in shown.words for number in (7, 8, 12, 13)] == [False, True, True, False]
     assert admin.ask("GET", "/stat?count=0").code == 400
 
 
