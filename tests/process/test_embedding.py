@@ -311,8 +311,8 @@ def test_a_command_can_repair_a_state_that_has_filled_the_log(tmp_path: pathlib.
     [path] = configure(tmp_path)
 
     async def main() -> None:
-        async with txraft.serve(path, Shelf, snapshot_log_bytes="1MiB", snapshot_log_limit=1) as server:
-            while not server.node.snapshots.limit.is_reached and not server.node.status().snapshots.taking.failure:
+        async with txraft.serve(path, Shelf, snapshot_log_bytes="1MiB", snapshot_log_limit=2) as server:
+            while not server.node.snapshots.limit.is_reached:
                 await server.call(Shelf.put, 3, False, "x" * 200_000)
             while not server.node.status().snapshots.taking.failure:
                 await asyncio.sleep(0.01)
@@ -337,7 +337,9 @@ def test_a_server_that_cannot_fork_writes_one_state_in_slices(
             await server.call(Shelf.put, 300_000)
             monkeypatch.setattr(os, "fork", refuse)
             taken = server.node.take_snapshot().asFuture(asyncio.get_running_loop())
-            assert server.node.status().snapshots.taking.way == "incremental"
+            while not server.node.snapshots.taker.holds_state:
+                assert not taken.done()
+                await asyncio.sleep(0)
             assert await server.call(Shelf.add) == 300_001
             await taken
         async with txraft.serve(path, Shelf) as server:
@@ -429,6 +431,22 @@ def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tm
     assert "data of the state machine 'bank', but the configuration says 'kv'" in refused.stderr
     recovered = run(shell("raftctl recover --config raft.conf"), path.parent)
     assert "already a cluster with the voters" in recovered.stdout, recovered.stderr
+
+
+def test_a_backup_is_restored_with_a_file_that_names_no_state_machine(shell: Shell, tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+
+    async def pay() -> int:
+        async with txraft.serve(path, Bank) as server:
+            balance = await server.call(Bank.deposit, "ann", 20)
+            await server.node.take_snapshot().asFuture(asyncio.get_running_loop())
+            return balance
+
+    asyncio.run(pay())
+    [saved] = (path.parent / "raft-data").rename(tmp_path / "lost").glob("snapshots/*")
+    restored = run(shell(f"raftctl restore {saved} --config raft.conf"), path.parent)
+    assert restored.returncode == 0, restored.stderr
+    assert asyncio.run(pay()) == 40
 
 
 def test_a_wrong_argument_is_named() -> None:

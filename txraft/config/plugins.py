@@ -70,6 +70,13 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
     return machine
 
 
+def is_typed_state(first_chunk: bytes) -> bool:
+    """Return whether a snapshot is that of a typed machine, which a program may name in its code."""
+    from txraft.typed.state_machine import is_typed_snapshot
+
+    return is_typed_snapshot(first_chunk)
+
+
 def id_of(plugin: IStateMachinePlugin) -> str:
     """Return the id of the plugin's state machine, with which its data is labelled."""
     return machine_id(plugin.name, getattr(plugin, "version", None))

@@ -50,7 +50,11 @@ class TypedPlugin:
 
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the class."""
-        return doubts(self.machine, classes_in(types_of(self.machine)))
+        try:
+            return doubts(self.machine, classes_in(types_of(self.machine)))
+        except Exception as error:
+            # The check looks at the module's globals, and a lazy proxy among them may raise anything.
+            return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]
 
     def service(self, node: object, machine: IStateMachine, options: dict[str, str]) -> object:
         """Return None: the server opens `client_port` for every typed machine."""

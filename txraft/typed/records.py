@@ -122,6 +122,10 @@ class Record:
     def make(self, count: int) -> list[Any]:
         """Return objects without attributes. Structs have placeholders: `set` or `unset` each field."""
         if not issubclass(self.kind, msgspec.Struct):
+            # Objects share the names of their attributes only if the first object of the class has had them.
+            first = [object.__new__(self.kind)]
+            for name in self.fields.values():
+                self.set(first, name, [None])
             return [*map(object.__new__, repeat(self.kind, count))]
         return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
 

@@ -412,6 +412,14 @@ class _Restoring:
         replica.machine._position = self._head[:3]
 
 
+def is_typed_snapshot(first_chunk: bytes) -> bool:
+    """Return whether a snapshot is that of a typed machine."""
+    try:
+        return _heads.decode(first_chunk)[3] is not None
+    except ValueError:
+        return False
+
+
 @functools.cache
 def _image_of(machine: type[Machine]) -> Image:
     return Image(machine, attributes_of(machine), types_of(machine))

@@ -22,7 +22,7 @@ from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client import AdminClient
 from txraft.admin.problems import NotSaved
 from txraft.config.keys import Config, cluster_id_of
-from txraft.config.plugins import find_state_machine, id_of
+from txraft.config.plugins import find_state_machine, id_of, is_typed_state
 from txraft.config.reading import load_config, parse_config
 from txraft.config.sources import FILE_VARIABLE, default_file
 from txraft.config.values import in_quotes
@@ -308,7 +308,7 @@ def restore_backup(
     restoration = Restoration(files, paths, config.log_segment_bytes)
     restoration.refuse_existing()
     saved = _verified(path)
-    if is_other_machine(saved.machine, machine) and not is_named:
+    if is_other_machine(saved.machine, machine) and not is_named and _is_typed(path):
         machine, blank_machine = "", None
     if is_other_machine(saved.machine, machine):
         raise StorageError(
@@ -345,6 +345,14 @@ def _verified(path: str) -> SnapshotMeta:
         meta = reader.verify(progress.show).meta
         progress.clear()
         return meta
+    finally:
+        reader.close()
+
+
+def _is_typed(path: str) -> bool:
+    reader = _open(path)
+    try:
+        return is_typed_state(reader.next_chunk() or b"")
     finally:
         reader.close()
 
