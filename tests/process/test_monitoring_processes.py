@@ -13,11 +13,13 @@ import resource
 import shutil
 import signal
 import subprocess
+import time
 
 import pytest
 from observed import CALM, card, chromium, get, make_servers, start_healthy
 from processes import ROOT, ask, connected, free_ports, started, wait_until
 
+from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -131,6 +133,23 @@ def test_a_store_near_its_limit(browser, tmp_path, stack):
     for number in range(18):
         ask(leader.client_port, f"set key{number} {'x' * 50_000}")
     assert_told(browser, asked, "Degraded", "% of kv_max_state_bytes", "survives 1 more failure")
+
+
+def test_a_certificate_that_expires_soon(tmp_path, stack):
+    servers = soon, *others = make_servers(tmp_path, *CALM)
+    write_certificates(str(tmp_path / "certs"), [server.id for server in others])
+    write_certificates(str(tmp_path / "certs"), [soon.id], days=3)
+    for server in servers:
+        server.configure(f"tls_dir={tmp_path / 'certs' / server.id}")
+        server.start(stack)
+    wait_until(lambda: get(soon.metrics_port, "/readyz")[0] == 200, "a probe without a certificate")
+    wait_until(
+        lambda: others[0].raftctl("health").stdout.startswith(f"Degraded: On {soon.id}: The certif"), "a warning"
+    )
+    [end_s] = re.findall(
+        r"(?m)^txraft_certificate_expiry_timestamp_seconds (.*)", get(soon.metrics_port, "/metrics")[1]
+    )
+    assert 2 < (float(end_s) - time.time()) / 86_400 < 4
 
 
 def test_a_full_disk(browser, tmp_path, stack):
