@@ -371,3 +371,24 @@ class RealServersTests(SynchronousTestCase):
         error = self.servers.result(self.client.add(["s4"]))
         self.assertEqual(error.code, "change_failed")
         self.assertIn("s4 is catching up: round 1 of at most 10", tables.progress(self.progress[0]))
+
+
+class RebuildTests(ClientTestCase):
+    def test_a_rebuild_is_awaited_through_a_short_absence_but_not_for_ever(self) -> None:
+        state = {"link": "connected", "rebuilding": ["b"]}
+
+        def answer(path: str, body: Any) -> Reply:
+            members = [{"server_id": "b", "link": state["link"]}]
+            return 200, {"index": 7, "applied_index": 7, "members": members, "comparison": state}
+
+        self.servers.handlers[A] = answer
+        for ending, last_note in (({"rebuilding": []}, "Waiting for"), ({"link": "refused"}, "A server doesn't")):
+            state |= {"link": "connecting", "rebuilding": ["b"]}
+            rebuilt = self.client(A).rebuild("b")
+            self.servers.pass_time(5)
+            state["link"] = "connected"
+            self.servers.pass_time(60)
+            self.assertNoResult(rebuilt)
+            state |= ending
+            self.assertIsNone(self.result(rebuilt))
+            self.assertTrue(self.notes[-1].startswith(last_note), self.notes)

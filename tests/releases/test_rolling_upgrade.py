@@ -107,4 +107,6 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     writer.has_gone_on()
     servers.start_new(b)
     writer.has_gone_on()
+    wait_until(lambda: servers.status(b).get("comparison", {}).get("result") == "equal", "the replicas are found equal")
+    assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
     assert_all_is_there(servers.all, writer.stop())

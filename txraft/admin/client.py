@@ -58,6 +58,9 @@ VANISHED_S = 60
 ATTEMPTS = 20
 """Attempts to make one request, on all servers together."""
 
+RETURN_S = 15.0
+"""Seconds for which a rebuild waits for a server that is down. It may just be restarting."""
+
 PAUSE_S = 0.25
 """Seconds before the same server is asked again. An election takes about as long."""
 
@@ -233,22 +236,30 @@ class AdminClient:
         return Deferred.fromCoroutine(self._at_leader("/v1/check", {}))
 
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[None]:
-        """Rebuild servers, see `Replicas.rebuild`. Fires when all are rebuilt, except those that are down."""
+        """Rebuild servers, see `Replicas.rebuild`. Fires when all are rebuilt, except those that stay down."""
         return Deferred.fromCoroutine(self._rebuild({"server": server_id, "keep": keep, "force": force}))
 
     async def _rebuild(self, body: Answer) -> None:
         index = (await self._at_leader("/v1/rebuild", body))["index"]
-        said = ""
-        while True:
-            status = await self._anywhere("/v1/status")
-            up = [each["server_id"] for each in status["members"] if each["link"] in ("connected", "this server")]
-            awaited = ", ".join(each for each in status["comparison"]["rebuilding"] if each in up)
-            if not awaited and status["applied_index"] >= index:
+        said, clock = "", self._asker.clock
+        give_up_at = clock.seconds() + RETURN_S
+        while clock.seconds() < give_up_at:
+            try:
+                status = await self._anywhere("/v1/status")
+            except (Unreachable, NoAnswer):
+                await deferLater(clock, PAUSE_S)
+                continue
+            rebuilding = status["comparison"]["rebuilding"]
+            if not rebuilding and status["applied_index"] >= index:
                 return
-            if awaited and awaited != said:
-                self._note(f"Waiting for the rebuild of {awaited}. If that lasts, ask `raftctl why` there.")
+            up = [each["server_id"] for each in status["members"] if each["link"] in ("connected", "this server")]
+            if awaited := ", ".join(each for each in rebuilding if each in up):
+                give_up_at = clock.seconds() + RETURN_S
+                if awaited != said:
+                    self._note(f"Waiting for the rebuild of {awaited}. If that lasts, ask `raftctl why` there.")
                 said = awaited
-            await deferLater(self._asker.clock, PAUSE_S)
+            await deferLater(clock, PAUSE_S)
+        self._note("A server doesn't answer. The rebuild goes on by itself when that server is back.")
 
     # -- users
 
