@@ -85,7 +85,17 @@ RUN_BY = {
 
 NOT_RUN = {
     **dict.fromkeys(
-        ("scp ", "apt-get ", "ln -s /opt/", "useradd ", "mv 10.0.0.1 ", "/opt/txraft/", "cp txraft/", "systemctl "),
+        (
+            "scp ",
+            "apt-get ",
+            "python3 -m venv /opt/",
+            "ln -s /opt/",
+            "useradd ",
+            "mv 10.0.0.1 ",
+            "/opt/txraft/",
+            "cp txraft/",
+            "systemctl ",
+        ),
         "changes a machine, as root; test_deploy_examples.py runs the commands of the units",
     ),
     "cd examples/bank/": "test_readme.py runs the next commands there",
