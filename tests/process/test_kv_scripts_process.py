@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
+from hashlib import sha1
 
 import pytest
 import redis
@@ -41,3 +42,26 @@ def test_locks_and_loaded_scripts_survive_the_leader(tmp_path: pathlib.Path) -> 
         pipeline = second.pipeline()
         first.register_script("return redis.call('get', KEYS[1])")(keys=["counter"], client=pipeline)
         assert pipeline.incr("counter").execute() == [b"5", 6]
+
+
+def test_careless_scripts_get_errors_and_all_servers_go_on(tmp_path: pathlib.Path) -> None:
+    servers = three_servers(tmp_path, "min_election_timeout=1500", "max_election_timeout=3000")
+    with contextlib.ExitStack() as stack:
+        _, followers = start_all(servers, stack)
+        clients = [
+            stack.enter_context(redis.Redis(port=server.client_port, socket_timeout=DEADLINE_S)) for server in servers
+        ]
+        client = clients[servers.index(followers[0])]
+        for evaluate in (client.eval, client.eval_ro):
+            with pytest.raises(redis.ResponseError, match="too many results to unpack"):
+                evaluate("return unpack({}, 0, 2^31 - 1)", 0)
+        client.eval("return redis.call('set', 'hash', redis.sha1hex(ARGV))", 0)
+        pipeline = client.pipeline()
+        for _ in range(50):
+            pipeline.eval("while true do redis.call('incr', 'rounds') for i = 1, 1e5 do end end", 0)
+        *errors, last = pipeline.incr("after").execute(raise_on_error=False)
+        assert all("20000000 steps of work" in str(error) for error in errors)
+        assert last == 1
+        read = "return redis.call('mget', 'hash', 'rounds')"
+        expected = client.eval_ro(read, 0)
+        assert [each.evalsha_ro(sha1(read.encode()).hexdigest(), 0) for each in clients] == [expected] * 3
