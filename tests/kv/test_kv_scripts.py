@@ -340,6 +340,8 @@ return #('x'):rep('2147483647')
 return #('x'):rep(0 / 0)
 return ('a'):rep(1e6):find(('a'):rep(5e5) .. 'b', 1, true)
 return tostring(cjson.null)
+getmetatable('').__tostring = function() return {} end return redis.sha1hex('x')
+error({})
 return redis.call('set', 'j', redis.sha1hex(ARGV) .. redis.sha1hex(type) .. redis.sha1hex(cjson.null))
 local t, r = {}, {} for i = 1, 40 do t[{i}] = i end for _, i in pairs(t) do r[#r + 1] = i end return r
 local t, r = {a = 0}, {} for i = 1, 40 do rawset(t, {}, i) end for _, i in pairs({}), t do r[#r + 1] = i end return r

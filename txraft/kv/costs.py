@@ -177,6 +177,8 @@ def search_work(keys: Keyspace, fields: Sequence[bytes]) -> int:
         if name in (b"memory", b"object"):
             return 100 * min(members, 1000)
         return 2000 + (2 * members if name == b"hrandfield" else members // 32)
+    if name == b"sintercard":
+        arguments = arguments[1 : 1 + max(parse_integer(arguments[0]) or 0, 0)] or arguments
     return _combining_work(name, [_size_of(keys.get(key)).members for key in dict.fromkeys(arguments)])
 
 

@@ -48,6 +48,9 @@ _MAX_STATE_BYTES = 3 * MAX_MEMORY
 _PIECE = 2000
 """How many tokens cross the border at a time. Lua's stack takes at most 8,000 values from a C function."""
 
+_FUNCTIONS = ("execute", "meter", "next_piece", "note", "permits", "sha1hex", "take_piece", "get_source")
+"""The methods of `_Host` that `lua/start.lua` takes, in its order."""
+
 _SCRIPT_WORK = 4000
 _CALL_WORK = 100
 _TOKEN_WORK = 25
@@ -74,11 +77,11 @@ class Interpreter:
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
         self._host = host = _Host(budget)
-        functions = (host.execute, host.meter, host.next_piece, host.note, host.permits, host.sha1hex, host.take_piece)
+        functions = [host.for_lua(getattr(host, name)) for name in _FUNCTIONS]
         with c_locale():
             self._state = new_state(_MAX_STATE_BYTES, unpacks_tuples=True)
             load = self._state.execute(b"return loadstring(...)", _code_of(b"start"))
-            self._run = load(_code_of, MAX_MEMORY, _PIECE, *map(host.for_lua, (*functions, host.get_source)))
+            self._run = load(_code_of, MAX_MEMORY, _PIECE, *functions)
 
     def check(self, name: bytes, source: bytes) -> Refused | None:
         """
@@ -125,7 +128,7 @@ class Interpreter:
         if reason in ("allocation", NO_MEMORY) or isinstance(error, MemoryError):
             check_machine_memory(self._state, _MAX_STATE_BYTES)
             return MEMORY_LIMIT
-        limit = {"work": WORK_LIMIT, "memory": MEMORY_LIMIT, "time": _TIME_LIMIT, "host": self._budget.reached}[reason]
+        limit = self._budget.reached or {"memory": MEMORY_LIMIT, "time": _TIME_LIMIT}.get(reason, WORK_LIMIT)
         return limit + _SIMILAR if limit == WORK_LIMIT and self._host.strings.work > MAX_WORK // 2 else limit
 
 

@@ -110,7 +110,9 @@ def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | No
         state = new_state(2 * MAX_MEMORY)
         load = state.execute(b"return loadstring(...)", compiled("version2", b"sandbox"))
         start = load(MAX_INSTRUCTIONS, MAX_MEMORY - is_guarded * _GUARD_BYTES, MAX_DEPTH)
-        guard = is_guarded and state.execute(b"return loadstring(...)", compiled("version2_unpack", b"sandbox"))(start)
+        report = {b"has_overflowed": False}
+        if is_guarded:
+            report = state.execute(b"return loadstring(...)", compiled("version2_unpack", b"sandbox"))(start)
         try:
             fields = start(source, name, *arguments)
         except LuaError as error:
@@ -118,7 +120,7 @@ def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | No
             if NO_MEMORY in str(error):
                 check_machine_memory(state, 2 * MAX_MEMORY)
             fields = None
-    return fields, is_guarded and guard[b"has_overflowed"]
+    return fields, report[b"has_overflowed"]
 
 
 def _decode(fields: bytes) -> object:

@@ -12,7 +12,6 @@ from a command, also the error for an unknown one, may only change with the vers
 from __future__ import annotations
 
 import random
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
@@ -42,6 +41,7 @@ _ARGUMENT_WORK = 60
 _ZADD_WORK = 700
 _WRITE_BYTES = 150
 
+_MAX_SHEBANG_BYTES = 256
 _FLAGS = frozenset(b"allow-cross-slot-keys allow-oom allow-stale no-cluster no-writes".split())
 
 NO_SCRIPT = Refused(b"NOSCRIPT No matching script. Please use EVAL.")
@@ -168,12 +168,15 @@ class _BudgetedCommands(_Commands):
         super().__init__(keys, context, is_read_only)
         self._budget = budget
 
-    def execute(self, arguments: Sequence[bytes]) -> object:
+    def _pay_for(self, arguments: Sequence[bytes]) -> None:
         self._budget.spend(_COMMAND_WORK + _ARGUMENT_WORK * len(arguments) + sum(map(len, arguments)) // 8)
+
+    def execute(self, arguments: Sequence[bytes]) -> object:
+        self._pay_for(arguments)
         return self._result_of(arguments)
 
     def permits(self, arguments: Sequence[bytes]) -> object:
-        self._budget.spend(_COMMAND_WORK + _ARGUMENT_WORK * len(arguments) + sum(map(len, arguments)) // 8)
+        self._pay_for(arguments)
         command = self._find(arguments[0])
         if command is None:
             return Refused(b"ERR Invalid command passed to redis.acl_check_cmd()")
@@ -237,11 +240,10 @@ def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
     line, newline, rest = script.partition(b"\n")
     if not newline:
         raise CallRefused(Refused(b"ERR Invalid script shebang"))
-    try:
-        engine, *options = (word.encode("latin-1") for word in shlex.split(line[:1024].decode("latin-1")))
-    except ValueError:
-        raise CallRefused(Refused(b"ERR Invalid engine in script shebang")) from None
-    if engine != b"#!lua" or len(line) > 1024:
+    if line.count(b'"') % 2 or line.count(b"'") % 2 or len(line) > _MAX_SHEBANG_BYTES:
+        raise CallRefused(Refused(b"ERR Invalid engine in script shebang"))
+    engine, *options = line.translate(None, b"\"'").split()
+    if engine != b"#!lua":
         raise CallRefused(Refused(b"ERR Unexpected engine in script shebang: " + printable(engine)))
     flags: list[bytes] = []
     for option in options:

@@ -24,6 +24,8 @@ local environment = setmetatable({}, {
     __metatable = false,
 })
 globals._G, core.globals = environment, globals
+-- With the real metatable of strings, a script could change what these files compute.
+getmetatable("").__metatable = {__index = string}
 
 -- Arguments
 

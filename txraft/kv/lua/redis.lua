@@ -247,7 +247,9 @@ local chunks = {}
 local function execute(sha)
     local tokens, count = {}, 0
     local given = receive()
-    globals.KEYS, globals.ARGV, protocol, failed_line = given[1], given[2], 2, nil
+    rawset(globals, "KEYS", given[1])
+    rawset(globals, "ARGV", given[2])
+    protocol, failed_line = 2, nil
     core.seed(0)
     local is_ok, err = xpcall(function()
         local value = chunks[sha]()
