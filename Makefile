@@ -16,7 +16,7 @@ check:
 all:
 	bash .ci/run
 
-# Fresh seeds, long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,soak]'
+# Fresh seeds, long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 
