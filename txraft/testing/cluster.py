@@ -19,7 +19,7 @@ from txraft.core.follower import Follower
 from txraft.core.invariants import ClusterInvariants, SentMessages, require
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
-from txraft.core.messages import AppendEntriesResponse, Message
+from txraft.core.messages import AppendEntriesResponse, HardState, Message
 from txraft.core.quorum import is_quorum
 from txraft.core.raft import Raft
 from txraft.errors import StorageError
@@ -359,6 +359,33 @@ class Cluster:
         """The highest term of all servers when a disk last lost durable data, or -1 if none has."""
         return self._invariants.last_loss_term
 
+    def roll_back(self, server_id: str, copy: FakeDisk) -> bool:
+        """
+        Give a stopped server a copy of its disk, if that differs in term, vote or last entry. Return whether it did.
+
+        From then on, only the checks of `txraft.testing.history_truth` are made.
+        """
+        server = self.servers[server_id]
+        assert server.node is None, f"{server_id} runs"
+
+        def promises() -> tuple[HardState, int, int, int]:
+            raft = self._recovered(server_id)
+            return raft.hard_state, raft.log.last_index, raft.log.last_term, raft.log.chain.last
+
+        own, before, after = server.disk, None, None
+        # A disk that an earlier rollback has barred doesn't open.
+        with contextlib.suppress(StorageError):
+            before = promises()
+        server.disk = copy
+        with contextlib.suppress(StorageError):
+            after = promises()
+        if after is None or after == before:
+            server.disk = own
+            return False
+        self.record.histories.has_checksums &= bool(after[-1])
+        self.record.histories.is_forked = self.network.excuses_refusals = True
+        return True
+
     def wipe(self, server_id: str) -> None:
         """Replace the disk of a stopped server with an empty one. Its raft.conf stays."""
         server = self.servers[server_id]
@@ -432,7 +459,7 @@ class Cluster:
             if unchecked:
                 self._changed.update(unchecked)
                 unchecked.clear()
-            if self._changed:
+            if self._changed and not self.record.histories.is_forked:
                 self._invariants.check(self._rafts, self._changed)
                 changed = [*self._changed]
                 self._changed.clear()

@@ -24,6 +24,7 @@ from txraft.interfaces import (
     SnapshotWay,
 )
 from txraft.node.snapshot_taking import TakingSettings
+from txraft.testing.history_truth import Histories
 
 if TYPE_CHECKING:
     from txraft.testing.server import Server
@@ -55,6 +56,7 @@ class Record:
         self.digests: dict[Position, bytes] = {}
         self.compares = False
         self.skews: dict[str, bytes] | None = None
+        self.histories = Histories()
         self._new_machine = new_machine
         self._judging = judging
         self._replaying: Any = None
@@ -92,11 +94,11 @@ class Record:
 
     def require(self, holds: bool, what: str, *facts: object) -> None:
         """
-        End the run if a check fails.
+        End the run if a check fails. These checks assume one history, so they are off after a rollback.
 
         :raises InvariantBroken: `holds` is false. The run ends even if a server catches this.
         """
-        if not holds:
+        if not holds and not self.histories.is_forked:
             with self._judging():
                 broken(what, *facts)
 
@@ -157,6 +159,7 @@ class Witness:
 
     :ivar snapshot_way: see `ISnapshotImage`.
     :ivar position: the last step.
+    :ivar history: a digest of all steps up to there.
     """
 
     digest_method = "simulated"
@@ -176,7 +179,7 @@ class Witness:
         self._judging = judging
         self._server_id = server.server_id
         self._record = record
-        self._digest = b""
+        self.history = b""
         if IPreparedRestore.providedBy(server.machine):
             alsoProvides(self, IPreparedRestore)
 
@@ -197,8 +200,10 @@ class Witness:
     def _note(self, position: Position, time_ms: int, what: bytes | int) -> None:
         text = what if isinstance(what, bytes) else b"%d" % what
         step = b"%d %d %d %d " % (*position, time_ms, len(text)) + text
-        self._digest = hashlib.blake2b(self._digest + step, digest_size=16).digest()
-        is_same = self._record.note(position, time_ms, what, self._digest)
+        before, self.history = self.history, hashlib.blake2b(self.history + step, digest_size=16).digest()
+        with self._judging():
+            self._record.histories.note_step(self._server_id, step, isinstance(what, bytes), before, self.history)
+        is_same = self._record.note(position, time_ms, what, self.history)
         self._record.require(position > self.position, "applied twice", self._server_id, position, self.position)
         self._record.require(is_same, "State Machine Safety", self._server_id, position, what)
         self.position = position
@@ -236,7 +241,7 @@ class Witness:
         with self._judging():
             chunks: Sequence[bytes] = self._machine.snapshot()
             self._check_state(chunks)
-        return [b"%d %d" % self.position, self._digest, *chunks]
+        return [b"%d %d" % self.position, self.history, *chunks]
 
     def image(self) -> Iterator[bytes]:
         """Take the snapshot now, so that later changes don't show. Each chunk takes simulated time when it is read."""
@@ -273,15 +278,17 @@ class Witness:
                     self._record.skews.pop(self._server_id, None)
             is_newer = position >= self.position or is_rebuilt
             require(is_newer, "restored from an older snapshot", self._server_id, position, self.position)
-            self.position, self._digest = position, digest
+            self._record.histories.note_restore(self._server_id, self.history, digest)
+            self.position, self.history = position, digest
             is_same = self._record.digests.get(position, b"") == digest
-            require(is_same, "State Machine Safety: a snapshot", self._server_id, position)
+            self._record.require(is_same, "State Machine Safety: a snapshot", self._server_id, position)
             restore()
             self._check_state(self._machine.snapshot())
 
     def _check_state(self, chunks: Sequence[bytes]) -> None:
         is_same = self._record.note_state(self.position, chunks)
-        require(is_same, "a snapshot and the log after it differ from the whole log", self._server_id, self.position)
+        what = "a snapshot and the log after it differ from the whole log"
+        self._record.require(is_same, what, self._server_id, self.position)
 
     def check(self) -> None:
         """Check that the machine has the same state as a new one that applied the whole log."""

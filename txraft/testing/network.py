@@ -84,6 +84,9 @@ class Network:
     :ivar trace: called with a line for every delivery.
     """
 
+    excuses_refusals = False
+    """Whether a server may refuse a message of another one. That happens if a term has two leaders."""
+
     def __init__(self, clock: SimulatedClock, rng: random.Random) -> None:
         self.faults = NetworkFaults()
         self.frames: dict[tuple[str, str, str], int] = {}
@@ -331,6 +334,8 @@ class SimulatedTransport:
             if is_counted or not isinstance(message, ANSWERS):
                 self._receive(sender.server_id, [message])
         except ProtocolError as error:
+            if self._network.excuses_refusals:
+                return
             raise AssertionError(f"{self.server_id} refused what {sender.server_id} sent: {error}") from error
 
     def shakes_hands_with(self, other: SimulatedTransport) -> bool:

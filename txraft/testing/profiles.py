@@ -40,10 +40,7 @@ class Profile:
     late_founders: float = 0.0
     """Share of runs in which one founder starts later than the others, if there are at least three."""
     has_leases: bool = False
-    """
-    Whether the state machine has leases that end without a client. Then the run checks the log's elapsed time, and no
-    fault may restart or pause a server. See `TrueTime`.
-    """
+    """Whether the state machine has leases that end without a client. Then `TrueTime` checks the log's elapsed time."""
     has_sessions: bool = False
     """Whether clients use sessions, and repeat commands that weren't answered."""
     limits: Mapping[str, Any] = {}
@@ -85,6 +82,13 @@ class Profile:
         ("clone", 2),
         ("wrong-cluster", 2),
     )
+    may_lose_time: bool = False
+    """Whether a run with leases restarts or pauses servers."""
+
+    @property
+    def has_rollbacks(self) -> bool:
+        """Whether disks go back to older copies. Only servers with checksums notice all that follows from it."""
+        return "copy-disks" in dict(self.weights)
 
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
@@ -432,6 +436,47 @@ PROFILES = {
         faults_per_s=3.0,
         at_leader=0.6,
         weights=(("set-clock", 4), ("blip", 8), ("isolate", 2), ("heal", 6), ("transfer", 4), ("snapshot", 2)),
+    ),
+    # No lease ends early, although servers crash, are paused, and receive snapshots.
+    "lease-crashes": Profile(
+        seconds=12.0,
+        servers=(1, 3, 3, 5),
+        requests_per_s=6.0,
+        burst=2,
+        has_leases=True,
+        may_lose_time=True,
+        faults_per_s=4.0,
+        at_leader=0.5,
+        weights=(
+            ("bounce", 8),
+            ("crash-all", 1),
+            ("start", 6),
+            ("hiccup", 6),
+            ("oversleep", 2),
+            ("blip", 3),
+            ("lag", 3),
+            ("snapshot", 2),
+            ("transfer", 2),
+            ("set-clock", 1),
+        ),
+    ),
+    # Disks go back to older copies, so that servers vote twice and committed entries are lost.
+    "rollbacks": Profile(
+        seconds=8.0,
+        servers=(2, 3, 3, 5),
+        faults_per_s=4.0,
+        at_leader=0.2,
+        weights=(
+            ("copy-disks", 6),
+            ("roll-back", 2),
+            ("fork", 3),
+            ("bounce", 4),
+            ("blip", 3),
+            ("hiccup", 2),
+            ("snapshot", 6),
+            ("lag", 2),
+            ("transfer", 2),
+        ),
     ),
     # Snapshots take long or fail until the log is full. Then leaders refuse commands, and followers write no entries.
     "full-logs": Profile(

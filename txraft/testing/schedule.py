@@ -118,7 +118,7 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
             return (target, rng.choice(KEEPS), str(rng.randint(1, 12 if kind == "halt" else 40)))
         case "blip":
             return (target, rng.choice(("both", "out", "in")), length_ms)
-        case "hiccup" | "oversleep":
+        case "hiccup" | "oversleep" | "fork":
             return (target, length_ms)
         case "usurp":
             return (length_ms,)
@@ -149,7 +149,7 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
             return rng.choice((("cut", "3"), ("bounce", "1.3"), ("bounce", "1.3"), ("bounce", "1.6"), ("wait", "10")))
         case "strand":
             return (rng.choice(("pause", "stall", "cut")),)
-        case "heal" | "reset" | "replay":
+        case "heal" | "reset" | "replay" | "copy-disks":
             return ()
         case _:
             return (target,)

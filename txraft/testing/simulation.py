@@ -39,9 +39,9 @@ from txraft.testing.open_requests import OpenRequests
 from txraft.testing.operators import KINDS, Operators
 from txraft.testing.profiles import ALL, PROFILES, profile_of
 from txraft.testing.registers import RegisterClients, may_forward
+from txraft.testing.rollbacks import RollbackFaults
 from txraft.testing.schedule import KEEPS, Action, draw
 from txraft.testing.session_clients import SessionClients
-from txraft.testing.snapshot_faults import SnapshotFaults
 from txraft.testing.time_truth import TrueTime
 from txraft.testing.workload import Workload
 
@@ -203,7 +203,7 @@ class Simulation:
         if options.seed % 8 == 0:
             # Its data directory and its snapshots don't name the state machine, as those of earlier versions.
             self.cluster.servers[self.cluster.ids[-1]].machine_id = ""
-        self.cluster.servers[self.cluster.ids[0]].is_old = options.seed % 8 == 1
+        self.cluster.servers[self.cluster.ids[0]].is_old = options.seed % 8 == 1 and not profile.has_rollbacks
         self.cluster.record.compares = True
         self.coverage = Coverage(self.cluster)
         rng = random.Random(f"schedule {options.seed} {options.profile}")
@@ -211,7 +211,7 @@ class Simulation:
         self.schedule = list(schedule) if schedule is not None else drawn
         # A new generator, so that a saved schedule runs the same even if the drawing of schedules changes.
         rng = random.Random(f"run {options.seed}")
-        self.faults = SnapshotFaults(self.cluster, rng)
+        self.faults = RollbackFaults(self.cluster, rng)
         self.operators = Operators()
         self._election_s = longest / 1000
         self._endings = Endings(
@@ -250,12 +250,14 @@ class Simulation:
             self.faults.counts["second cluster stopped"] += require_noticed(self.cluster, second.membership)
         unexpected = [*self.workload.outcomes.unexpected, *self.operators.outcomes.unexpected]
         require(not unexpected, "a request failed with an unexpected exception", *unexpected)
-        return self._report(is_undecided=not self.workload.check_history())
+        is_excused = self.cluster.record.histories.is_forked
+        return self._report(is_undecided=not is_excused and not self.workload.check_history())
 
     def _run(self) -> None:
         cluster = self.cluster
         self._start_all()
-        cluster.true_time = TrueTime() if PROFILES[self.options.profile].has_leases else None
+        profile = PROFILES[self.options.profile]
+        cluster.true_time = TrueTime(may_lose=profile.may_lose_time) if profile.has_leases else None
         touched: tuple[str, ...] | None = None
         for action in self.schedule:
             cluster.run(max(0.0, action.at_ms / 1000 - cluster.clock.now), touched)
@@ -272,6 +274,9 @@ class Simulation:
                 self.faults.carry_out(action)
         cluster.true_time = None
         self.faults.end()
+        if cluster.record.histories.is_forked:
+            self.faults.require_noticed(self._election_s)
+            return
         if self.options.ending == "agreement" or any(action.kind in KINDS for action in self.schedule):
             # A cluster refuses an earlier release once it has been without one.
             self.faults.upgrade()

@@ -14,11 +14,13 @@ class TrueTime:
     """
     Notes when each entry was appended.
 
-    Use this only while no server restarts or is paused, since these may lose more time, and while all clocks run at the
-    right speed.
+    Use this only while all clocks run at the right speed.
+
+    :param may_lose: whether servers restart or are paused. Then time may be lost, but it must still never run ahead.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, may_lose: bool = False) -> None:
+        self._may_lose = may_lose
         self._appended: dict[tuple[int, int], tuple[int, int]] = {}
         """By index and term: the real time in ms, and the elapsed time of the entry."""
 
@@ -41,5 +43,6 @@ class TrueTime:
                 real_ms, counted_ms = now[0] - before[0], now[1] - before[1]
                 facts = raft.server_id, index, real_ms, counted_ms
                 require(counted_ms <= real_ms + 2, "elapsed time runs ahead, so leases end early", *facts)
-                require(counted_ms >= real_ms - MAX_LOST_MS, "elapsed time was lost, so leases end late", *facts)
+                is_counted = self._may_lose or counted_ms >= real_ms - MAX_LOST_MS
+                require(is_counted, "elapsed time was lost, so leases end late", *facts)
             self._appended[index, term] = before = now
