@@ -47,7 +47,7 @@ class RefusalReason(IntEnum):
 @dataclass(frozen=True, slots=True)
 class Refusal:
     """
-    Why a server refuses a vote. This is for operators. An election doesn't depend on it.
+    Why a server refuses a vote. Operators see it, and the sender learns from it which servers to ask or to believe.
 
     LEADER: the server hears a leader, `server_id`. VOTED: in this term, the server has voted for `server_id`.
     LOG: the sender's log is behind the server's, which ends at `last_log_index` with `last_log_term`. If the server was
