@@ -23,6 +23,7 @@ SEEDS = {
     "members": 24,
     "newcomers": 8,
     "removals": 22,
+    "rollbacks": 12,
     "snapshots": 8,
     "sessions": 1,
     "standard": 3,

@@ -12,6 +12,7 @@ from txraft.core.chain import CHAIN_START, MAX_TERM_STARTS
 from txraft.core.errors import InvalidMessage, TwoHistories
 from txraft.core.histories import compare_snapshot
 from txraft.core.log import EntryKind, EntryRun, Log, LogSlice
+from txraft.core.membership import Membership
 from txraft.core.messages import AppendEntries
 from txraft.core.raft import Raft
 
@@ -123,6 +124,26 @@ def test_a_snapshot_describes_only_the_last_terms():
 def test_a_snapshot_with_impossible_checksums_is_refused(chain):
     with pytest.raises(ValueError, match="checksums"):
         replace(snapshot_of("1:a"), chain=chain).members()
+
+
+@pytest.mark.parametrize("base_index", [3, 4])
+def test_a_restart_continues_the_chain_from_the_snapshot(base_index):
+    """The log on disk may begin before the snapshot ends."""
+    before = server("2:a 2:b 3:c")
+    log = Log(base_index, 2)
+    for run in before.log.runs(base_index + 1, 6):
+        log.extend(run)
+    Raft("2", before.settings, before.rng, before.hard_state, log, snapshot_of("2:a 2:b"))
+    assert log.chain_state(5) == before.log.chain_state(5) != b""
+
+
+def test_the_chain_begins_anew_after_a_recovery():
+    raft = server("1:a")
+    recovered = Membership("recovered", ("2",))
+    raft.append(EntryKind.CONFIGURATION, [recovered.encode()])
+    raft.all_know_checksums = True
+    raft.become_leader()
+    assert raft.log.command(5) == CHAIN_START
 
 
 # -- entries
