@@ -178,18 +178,18 @@ class RaftService(Service):
         if self._server is not None or self._client is not None:
             self._why_stopped = why
             client, self._client = self._client, None
-            self._stop_server(lambda: client and client.close(why))
+            self._stop_server(None if client is None else partial(client.close, why))
 
-    def _stop_server(self, end_calls: Callable[[], object] = lambda: None) -> None:
+    def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
         server, self._server = self._server, None
-        if server is None:
-            end_calls()
-            return
         # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
-        stopped = self._stopped = Deferred()
-        stopped.addCallback(lambda _: processes.disown(server))
-        end_calls()
-        server.stopService().chainDeferred(stopped)
+        if server is not None:
+            self._stopped = Deferred().addCallback(lambda _: processes.disown(server))
+        stopped = self._stopped
+        if end_calls is not None:
+            end_calls()
+        if server is not None:
+            server.stopService().chainDeferred(stopped)
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
         """
@@ -217,7 +217,8 @@ class RaftService(Service):
             raise RuntimeError(FORKED)
         if not is_other_thread(self._reactor):
             raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
-        return cast(R, blockingCallFromThread(self._reactor, partial(self.call, method, *args, **kwargs)))
+        call: Any = partial(self.call, method, *args, **kwargs)
+        return cast(R, blockingCallFromThread(self._reactor, call))
 
     def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -344,7 +345,8 @@ class AsyncServer:
 
         :raises RuntimeError: this is the thread of the server's event loop, or another process.
         """
-        return self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+        result: R = self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+        return result
 
     async def watch(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs

@@ -286,6 +286,7 @@ react(main)
 """
 
 
+@pytest.mark.long
 def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
@@ -433,6 +434,7 @@ def test_the_tools_work_with_a_file_that_names_no_state_machine(shell: Shell, tm
     assert "already a cluster with the voters" in recovered.stdout, recovered.stderr
 
 
+@pytest.mark.long
 def test_a_backup_is_restored_with_a_file_that_names_no_state_machine(shell: Shell, tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
 

@@ -147,6 +147,7 @@ class _Client:
         self._tls_dir = tls_dir and os.path.abspath(tls_dir)
         self._locks: dict[int, threading.Lock] = {}
         self._socket: socket.socket | None = None
+        self._unsent = b""
         self.is_closed = False
         self._begin()
 

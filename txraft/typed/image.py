@@ -330,7 +330,7 @@ class _Writer:
     def _require_hashable(self, items: list[Any]) -> None:
         """A frozenset hashes its items at once. An object that has appeared before may still lack its fields then."""
         for kind in {*map(type, items)}:
-            if family_of(kind) == RECORD and kind.__hash__ is not object.__hash__:
+            if family_of(kind) == RECORD and kind.__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
                 for item in items:
                     if type(item) is kind and id(item) in self._numbers:
                         raise NotStorable(item, "it is in a frozenset and elsewhere, so freeze its class, or use a set")
@@ -500,6 +500,7 @@ class Reader:
         return objects
 
     def _containers(self, kind: Any, lengths: list[int], options: list[Any]) -> list[Any]:
+        containers: list[Any]
         if kind is deque:
             containers = [deque(maxlen=maxlen) for maxlen in options]
         elif kind is defaultdict:

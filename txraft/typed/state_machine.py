@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from random import Random
-from typing import Any, Union
+from typing import Any, Union, cast
 
 import msgspec
 from msgspec.structs import astuple
@@ -90,7 +90,7 @@ class TypedStateMachine:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
         self._class = machine
         self._own = schema_of(machine)
-        self._image = _image_of(machine)
+        self._image = _image_of(cast(Any, machine))
         self._follow(None)
 
     # -- commands and queries
@@ -421,7 +421,7 @@ def is_typed_snapshot(first_chunk: bytes) -> bool:
 
 
 @functools.cache
-def _image_of(machine: type[Machine]) -> Image:
+def _image_of(machine: Any) -> Image:
     return Image(machine, attributes_of(machine), types_of(machine))
 
 
