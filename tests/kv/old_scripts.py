@@ -32,7 +32,10 @@ for k in pairs({a = 1, 2}) do redis.sha1hex(k) end
 local t = {3, 1, 2} table.sort(t) table.insert(t, 1, math.random(9)) xpcall(error, tostring)
 redis.call('set', 'long', ('x'):rep(4000)) redis.call('keys', '*')
 """
-"""Each is repeated until the script is stopped. So the count shows whether an instruction or a byte has changed."""
+"""
+Each is repeated until the script is stopped. So the count shows whether an instruction or a byte has changed. An empty
+loop in each round makes the limit of instructions come before that of commands.
+"""
 
 OTHERS = r"""
 #!lua flags=no-writes\nreturn redis.call('set', 'n', 1)
@@ -56,7 +59,10 @@ return setmetatable({}, {__index = function(_, key) return key == 1 or nil end})
 """
 
 SOURCES = [
-    *(f"while true do redis.call('incr', 'n') {body} end" for body in ENDLESS.strip().splitlines()),
+    *(
+        f"while true do redis.call('incr', 'n') {body} for _ = 1, 500 do end end"
+        for body in ENDLESS.strip().splitlines()
+    ),
     *(line.replace("\\n", "\n") for line in OTHERS.strip().splitlines()),
 ]
 TRANSACTION = "a transaction of three endless scripts"
