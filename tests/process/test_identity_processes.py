@@ -43,7 +43,6 @@ def why(cluster: Cluster, server: Server) -> str:
 
 
 def wipe(server: Server) -> None:
-    """Its disk is gone, and so is what made it a founder."""
     shutil.rmtree(server.directory / "raft-data")
 
 
@@ -86,10 +85,6 @@ def test_two_of_three_are_gone_and_the_third_goes_on_without_them(cluster: Clust
     # And so it is done.
     b.kill()
     wipe(b)
-    text = (b.directory / "raft.conf").read_text()
-    (b.directory / "raft.conf").write_text(
-        "\n".join(line for line in text.split("\n") if not line.startswith("servers"))
-    )
     b.start(cluster.stack)
     succeeded(cluster.raftctl("add", server_id(b), at=a))
     assert cluster.voters(a) == ids(a, b, d, e)
@@ -139,8 +134,7 @@ def test_removed_founders_with_empty_disks_found_no_second_cluster_and_can_be_ad
     wait_until(lambda: a.is_leader, "it leads on its own")
     for server in (b, c):
         server.start(cluster.stack)
-    refusal = f"{server_id(b)!r} was removed or has lost its data"
-    wait_until(lambda: refusal in why(cluster, c), "b refuses c")
+    wait_until(lambda: f"{server_id(a)} refuses this server" in why(cluster, c), "a refuses c")
     assert not b.is_leader and not c.is_leader
     succeeded(cluster.raftctl("add", server_id(b), server_id(c), at=a))
     assert ask(b.client_port, "get key").endswith("value")

@@ -24,7 +24,6 @@ from itertools import combinations
 from tests.core import core_text
 from tests.rig.cores import ELECTION_TICKS, SETTINGS, Cluster, Server
 from txraft.core.change import Change, ChangeRefused, ChangeUnderWay
-from txraft.core.cluster_id import has_epoch
 
 ATTEMPTS = 6
 """How often an operator asks for a change. Leaders may change, and servers may restart in the first attempts."""
@@ -114,8 +113,7 @@ class Run:
     def _change(self) -> None:
         """Ask for a change that may be impossible."""
         leader, ids = self.cluster.leader, self.cluster.ids
-        # Until it knows the cluster's epoch, a node takes no change.
-        if leader is not None and has_epoch(leader.cluster_id):
+        if leader is not None:
             count = min(self.rng.choice((1, 1, 1, 2, 3)), len(ids))
             text = " ".join(self.rng.choice("+++--~") + server_id for server_id in self.rng.sample(ids, count))
             self._ask(leader, f"change {text}", lambda: _begin(leader, core_text.change(text)))
@@ -215,8 +213,7 @@ class Run:
         """
         Return the removed servers that still take themselves for members.
 
-        ARCHITECTURE.md names two kinds of servers that never learn: those with a later term, and founders that never
-        knew the cluster's epoch.
+        ARCHITECTURE.md names the servers that never learn: those with a later term.
         """
         leader = self._leader().raft
         return [
@@ -225,7 +222,6 @@ class Run:
             if server_id not in leader.membership.members
             and server_id in server.raft.membership.members
             and server.raft.term <= leader.term
-            and has_epoch(server.cluster_id)
         ]
 
     def _expect_agreement(self) -> None:

@@ -9,7 +9,6 @@ from typing import Any
 from twisted.python.failure import Failure
 
 from txraft.core.change import DEPARTURE_TIMEOUTS, Change
-from txraft.core.cluster_id import has_epoch
 from txraft.core.errors import InvariantBroken
 from txraft.core.invariants import require
 from txraft.core.membership import Membership
@@ -178,24 +177,16 @@ class Endings:
         is_known = leader is not None and leader.raft is not None and node.raft is not None
         return is_known and node.raft.term > leader.raft.term  # type: ignore[union-attr]
 
-    def _require_removed_know(self, away: str | None = None) -> None:
+    def _require_removed_know(self) -> None:
         """
         Removed servers must learn of their removal, and show it in their status. Thesis §4.2.3, pitfalls M09.
 
-        A founder that never learned its cluster's id can't be told, so it is left out. So is a server in a later term
-        than the leader: it can't follow that leader, and must not depose it.
-
-        :param away: id of a server that knew the cluster's id, and is never left out.
+        A server in a later term than the leader is left out: it can't follow that leader, and must not depose it.
         """
 
         def unaware() -> dict[str, str]:
-            non_members = {
-                server_id: node
-                for server_id, node in self._non_members().items()
-                if not self._is_ahead(node)
-                and (server_id == away or not node.identity.cluster_id or has_epoch(node.identity.cluster_id))
-            }
-            roles = {server_id: node.status().role for server_id, node in non_members.items()}
+            non_members = self._non_members().items()
+            roles = {server_id: node.status().role for server_id, node in non_members if not self._is_ahead(node)}
             return {server_id: role for server_id, role in roles.items() if role not in ("removed", "passive")}
 
         limit_s = COMMIT_WITHIN * self._election_s
@@ -233,7 +224,7 @@ class Endings:
         self._require_change(Change(removed=(away,)), "a stopped server was not removed in time")
         self._cluster.run((DEPARTURE_TIMEOUTS + 1) * self._election_s)
         self._cluster.start(away)
-        self._require_removed_know(away)
+        self._require_removed_know()
 
     def _transfer_to_a_new_server(self) -> None:
         """Add a server, and often make it the leader. The stopped server doesn't know it."""
@@ -320,7 +311,7 @@ class Endings:
     @property
     def _leader_within_s(self) -> float:
         """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
-        are_founding = any(not has_epoch(node.identity.cluster_id) for node in self._cluster.running())
+        are_founding = any(not node.identity.cluster_id for node in self._cluster.running())
         return LEADER_WITHIN * self._election_s + (REDIAL_S if are_founding else 0)
 
     def liveness(self) -> None:
