@@ -7,7 +7,7 @@ from watched import Watched, verdicts_in
 
 import txraft
 from txraft.core.change import Change
-from txraft.errors import FatalError
+from txraft.core.errors import TwoHistories
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Finding, ServerReport
 from txraft.monitoring.verdict import rough
@@ -62,20 +62,40 @@ def test_a_dead_server_and_a_lost_majority_have_different_verdicts_and_one_line_
     assert ("warn", cluster.agreed().summary) in verdicts_in(logged) and cluster.agreed().state == "healthy"
 
 
-def test_the_peers_of_a_server_that_stops_by_itself_say_why_until_it_is_back():
+def test_the_peers_of_a_server_that_stops_by_itself_say_why():
     cluster = Watched()
     failed = cluster.followers[0]
-    cluster.node(failed).fail_with(FatalError("its log differs from the leader's"))
+    cluster.node(failed).fail_with(TwoHistories("entry 7 has other contents"))
     cluster.run(1)
     [problem] = cluster.verdict(cluster.followers[1]).problems
     assert f"({failed}, stopped by itself" in problem.sentence
-    assert problem.advice == f"{failed}: Its log differs from the leader's."
+    assert problem.advice.startswith(f"{failed}: ") and "entry 7 has other contents" in problem.advice
+    assert "Start it again" not in problem.advice
+
+
+def test_the_error_of_a_server_is_forgotten_when_it_is_back():
+    cluster = Watched()
+    failed = cluster.followers[0]
+    cluster.node(failed).fail_with(RuntimeError("once"))
+    cluster.run(1)
+    assert "once" in cluster.verdict(cluster.leader_id).problems[0].advice
     cluster.crash(failed)
     cluster.start(failed)
     cluster.run(2)
     cluster.crash(failed)
     cluster.run(1)
     assert cluster.agreed().problems[0].advice.startswith("Start it again")
+
+
+def test_a_leader_that_was_slow_is_named():
+    cluster = Watched()
+    cluster.servers[cluster.leader_id].disk_seconds = lambda: 0.4
+    while cluster.elect().settings.server_id == cluster.leader_id:
+        assert cluster.clock.now < 30
+        cluster.write()
+    cluster.run(1)
+    problems = cluster.verdict(cluster.followers[0]).problems
+    assert ("slow_leader", (cluster.leader_id,)) in [(each.code, each.server_ids) for each in problems]
 
 
 def test_a_duration_has_one_unit():
