@@ -17,6 +17,7 @@ from txraft.interfaces import Identity, Recovered
 from txraft.node.identity import REDIAL_S, without_stored_wish
 from txraft.testing.cluster import Cluster
 from txraft.testing.disk import FakeDisk
+from txraft.testing.network import SimulatedTransport
 
 SIZES = pytest.mark.parametrize("size", [3, 5])
 
@@ -267,3 +268,14 @@ def test_the_last_of_several_founders_goes_on_at_a_claim():
     result(cluster, node.change_membership(Change(removed=tuple({*cluster.ids} - {node.settings.server_id}))))
     node.belonging.claimed("'s9'")
     assert node.failure is None
+
+
+def test_a_transport_that_passes_on_no_wishes_still_bootstraps_a_cluster(monkeypatch):
+    """A program's own class may build each `Identity` from the three fields that release 0.1 had."""
+    whole = SimulatedTransport.identities
+
+    def identities(transport):
+        return {name: Identity(peer.cluster_id, name, peer.incarnation) for name, peer in whole(transport).items()}
+
+    monkeypatch.setattr(SimulatedTransport, "identities", identities)
+    with_data()

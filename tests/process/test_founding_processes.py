@@ -9,11 +9,17 @@ import signal
 import urllib.request
 
 import pytest
-from processes import DEADLINE_S, RAFTCTL, ask, free_ports, run, wait_until
+from client_bank import Bank
+from processes import DEADLINE_S, RAFTCTL, ROOT, ask, free_ports, run, wait_until
 from real_servers import Server, leader_of
+
+from txraft.client import connect
+from txraft.errors import Unavailable
 
 pytestmark = pytest.mark.process
 long = pytest.mark.long
+
+BANK = "state_machine=client_bank:Bank"
 
 
 class Machine(Server):
@@ -21,12 +27,13 @@ class Machine(Server):
 
     def __init__(self, parent, stack, ports):
         client_port, rpc_port, self.admin_port = ports
-        super().__init__(parent / str(rpc_port), client_port, rpc_port)
+        super().__init__(parent / str(rpc_port), client_port, rpc_port, paths=(ROOT / "tests" / "client",))
         self.directory.mkdir()
         self.stack, self.id, self.data = stack, f"127.0.0.1:{rpc_port}", self.directory / "raft-data"
 
     def configure(self, listed, *more):
-        ports = [f"rpc_port={self.rpc_port}", f"kv_port={self.client_port}", f"http_server_port={self.admin_port}"]
+        key = "client_port" if BANK in more else "kv_port"
+        ports = [f"rpc_port={self.rpc_port}", f"{key}={self.client_port}", f"http_server_port={self.admin_port}"]
         lines = [f"servers={','.join(server.id for server in listed)}", *ports, *more, ""]
         (self.directory / "raft.conf").write_text("\n".join(lines))
 
@@ -226,3 +233,33 @@ def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
     resume(others)
     wait_until(lambda: "belongs to another one" in (first.directory / "output").read_text(), "the old members connect")
     have_it([first])
+
+
+@long
+def test_a_recovery_keeps_the_data_of_a_second_cluster_of_one(machines):
+    first, others = grown_from_one(machines, 3)
+    start([first], [first])
+    assert ask(leader_of([first]).client_port, "set key wanted").startswith("OK")
+    resume(others)
+    assert first.process.wait(DEADLINE_S) == 1
+    recover(first)
+    start([first], [first])
+    wait_until(lambda: ask(first.client_port, "get key") == "OK wanted", "the value")
+
+
+@long
+def test_a_client_does_not_move_to_another_cluster_at_an_address_that_it_has_learned(machines):
+    given, learned, foreign = machines(3)
+    start([given, learned], [given, learned], BANK)
+    with connect(Bank, f"127.0.0.1:{given.client_port}", timeout=10) as bank:
+        assert bank.deposit("ann", 5) == 5
+        learned.kill()
+        given.kill()
+        foreign.client_port = learned.client_port
+        start([foreign], [foreign], BANK)
+        wait_until(lambda: foreign.status()["role"] == "leader", "the other cluster")
+        with pytest.raises(Unavailable):
+            bank.balance("ann")
+        foreign.kill()
+        start([given, learned], [given, learned], BANK)
+        assert bank.balance("ann") == 5

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import os
 import secrets
 import sys
 import textwrap
@@ -39,6 +40,7 @@ from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import Identity, IStateMachinePlugin, Recovered
 from txraft.net.addresses import format_address, parse_address
 from txraft.node.membership import sentence
+from txraft.storage import bar
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter
 
@@ -121,7 +123,8 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, sk
             if not failures:
                 raise CannotRecover("the state machine carries out every entry on this disk; nothing was changed")
             plan = attrs.evolve(plan, failures=failures, replaced=without(recovered.runs, failures))
-        elif plan.is_done:
+        # A server that has bootstrapped a second cluster is alone already, but needs a new id to start again.
+        elif plan.is_done and not os.path.exists(os.path.join(config.data_dir, bar.NAME)):
             voters = ", ".join(plan.membership.wanted_voters)
             print(f"Nothing to do: this is already a cluster with the voters {voters}. Start the server.")
             return 0
