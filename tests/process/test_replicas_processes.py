@@ -246,7 +246,7 @@ def test_sets_restarts_and_a_new_class_raise_no_alarm(tmp_path, stack, shop, mon
         server.start()
         wait_until(lambda server=server: server.status.get("leader_id"), "the server is back")
         assert_checked(server, *((0, "equal") if server is servers[-1] else (1, "another version")))
-    assert not any("differs" in server.output for server in servers)
+    assert not any("#error] The state" in server.output for server in servers)
 
 
 @pytest.mark.long
