@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import resource
 import shutil
 import signal
 import subprocess
@@ -37,6 +36,17 @@ class Odd(Machine):
 
     def metrics(self) -> dict[str, float]:
         return {"added": self.total}
+"""
+
+FAILING_DISK = """
+import os
+
+def sync(descriptor, real=os.fdatasync):
+    if os.path.exists("fail"):
+        raise OSError(5, os.strerror(5))
+    real(descriptor)
+
+os.fdatasync = sync
 """
 
 
@@ -121,11 +131,14 @@ def test_a_wiped_disk(browser, tmp_path, stack):
 
 
 def test_a_server_that_stops_by_itself(browser, tmp_path, stack):
-    _, victim, asked = start_healthy(make_servers(tmp_path, *CALM), stack)
-    # Its next write to the log fails.
-    resource.prlimit(victim.process.pid, resource.RLIMIT_FSIZE, (1, 1))
+    (tmp_path / "sitecustomize.py").write_text(FAILING_DISK)
+    servers = make_servers(tmp_path, *CALM)
+    for server in servers:
+        server.paths = (tmp_path,)
+    _, victim, asked = start_healthy(servers, stack)
+    (victim.directory / "fail").touch()
     assert ask(asked.client_port, "set key value").startswith("OK")
-    assert_told(browser, asked, "Degraded", f"({victim.id}, stopped by itself", "File too large", marked=[victim])
+    assert_told(browser, asked, "Degraded", f"({victim.id}, stopped by itself", "Input/output error", marked=[victim])
 
 
 def test_a_store_near_its_limit(browser, tmp_path, stack):
@@ -167,7 +180,7 @@ def test_a_full_disk(browser, tmp_path, stack):
         return "disk_full" in get(full.metrics_port, "/metrics")[1]
 
     wait_until(is_full, "a full disk")
-    assert_told(browser, asked, "Degraded", f"On {full.id}: The disk takes no more data", "Free some", marked=[full])
+    assert_told(browser, asked, "Degraded", f"On {full.id}: The disk takes no more data", "Make room", marked=[full])
     assert get(full.metrics_port, "/readyz")[0] == 503
 
 

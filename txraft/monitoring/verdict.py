@@ -27,7 +27,6 @@ _STILL_VOTES = {"no_leader", "diverged", "restoring"}
 """A server with these findings serves no clients, but it counts towards a majority."""
 
 _ADVICE = {
-    "disk_full": "Free some space on that disk, or enlarge it. The server then goes on by itself.",
     "slow_disk": "Look for what else uses that disk, and for its errors in the system's log.",
     "snapshot_failed": "Correct the cause. The server tries again by itself.",
     "snapshot_not_received": "Correct the cause. The leader tries again by itself.",
@@ -172,8 +171,9 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
                 said.setdefault(finding, []).append(sender)
     # A server's own word about itself is more exact than the leader's.
     own_word = {(each.code, sender) for each, senders in said.items() if not each.server_id for sender in senders}
+    stopped = {sender for each, senders in said.items() if each.is_out and not each.server_id for sender in senders}
     for finding, senders in sorted(said.items(), key=lambda item: not item[0].is_out):
-        if (finding.code, finding.server_id) in own_word:
+        if (finding.code, finding.server_id) in own_word or (finding.code == "lagging" and {*senders} <= stopped):
             continue
         is_clear = bool(finding.server_id) or len(senders) == len(reports)
         sentence = finding.sentence if is_clear else f"On {', '.join(senders)}: {finding.sentence}"
