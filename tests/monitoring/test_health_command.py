@@ -17,7 +17,7 @@ def verdict(state):
 
 @pytest.fixture
 def health(monkeypatch, capsys):
-    """Runs the command against a server with this reply, or against none. Returns the exit status and stdout."""
+    """Runs the command against servers with these replies; None is down. Returns the exit status and stdout."""
     servers = StubServers()
 
     def run_reactor(work, screen):
@@ -26,9 +26,10 @@ def health(monkeypatch, capsys):
         servers.pass_time(1)
         return ended[0]
 
-    def run(reply):
-        servers.handlers = {"a:29998": lambda path, body: reply} if reply else {}
-        return raftctl.main(["health", "--server", "a"]), capsys.readouterr().out
+    def run(*replies):
+        named = dict(zip("abc", replies, strict=False))
+        servers.handlers = {f"{name}:29998": lambda *_, reply=reply: reply for name, reply in named.items() if reply}
+        return raftctl.main(["health", *(f"--server={name}" for name in named)]), capsys.readouterr().out
 
     monkeypatch.setattr(connection, "run_reactor", run_reactor)
     monkeypatch.setattr(connection, "http_maker", lambda *_: lambda reactor: servers)
@@ -41,9 +42,34 @@ def test_the_exit_status_is_that_of_a_monitoring_plugin(health, state, status):
 
 
 def test_without_a_verdict_the_state_is_unknown(health):
-    assert health(None) == (3, "Unknown: cannot connect to a:29998: Connection refused\n")
+    status, said = health(None, None)
+    assert status == 3
+    assert said.startswith("Unknown: cannot connect to a:29998: Connection refused\n  Nothing was done. Check that")
     assert health(refusal(NotFound("x"))) == (3, "Unknown: a:29998 runs a release before 0.3; use `raftctl why`\n")
-    assert raftctl.main(["health", "--config", "/no/such/raft.conf"]) == 3
+
+
+@pytest.mark.parametrize(
+    ("replies", "status"),
+    [
+        ((verdict("unavailable"), None, verdict("degraded")), 1),
+        ((refusal(NotFound("x")), verdict("healthy")), 0),
+        ((None, verdict("unavailable"), refusal(NotFound("x"))), 2),
+    ],
+)
+def test_one_server_that_is_cut_off_or_old_does_not_speak_for_the_cluster(health, replies, status):
+    assert health(*replies)[0] == status
+
+
+@pytest.mark.parametrize(
+    ("option", "why"),
+    [("--config", "can't read this file"), ("--tls-dir", "has only the authority's certificate; name the directory")],
+)
+def test_a_monitor_learns_on_stdout_what_is_wrong_with_its_options(tmp_path, capsys, option, why):
+    (tmp_path / "ca.pem").touch()
+    assert raftctl.main(["health", "--server", "a", option, str(tmp_path)]) == 3
+    shown = capsys.readouterr()
+    assert shown.out.startswith("Unknown: ") and why in shown.out
+    assert shown.err == ""
 
 
 @pytest.mark.parametrize(("arguments", "status"), [(["health", "--typo"], 3), (["status", "--typo"], 2)])

@@ -176,8 +176,12 @@ class AdminClient:
         return Deferred.fromCoroutine(self._anywhere("/v1/status"))
 
     def health(self) -> Deferred[Answer]:
-        """Fires with the verdict of the first server that answers. See `Operations.cluster_health`."""
-        return Deferred.fromCoroutine(self._anywhere("/v1/health"))
+        """
+        Fires with the verdict of the first server that answers. See `Operations.cluster_health`.
+
+        "Unavailable" counts only if no other server says otherwise, because a server that is cut off says so, too.
+        """
+        return Deferred.fromCoroutine(self._health())
 
     def why(self) -> Deferred[Answer]:
         """Fires with what blocks the first server that answers."""
@@ -348,6 +352,23 @@ class AdminClient:
             except (Unreachable, NoAnswer) as error:
                 failures.append(error)
         raise failures[0]
+
+    async def _health(self) -> Answer:
+        answers: dict[str, Answer] = {}
+        failures: dict[str, TxraftError] = {}
+        for server in self._known:
+            self.last_asked = server
+            try:
+                answers[server] = await self._asker.ask(server, "GET", "/v1/health", timeout_s=self._timeout_s)
+            except TxraftError as error:
+                failures[server] = error
+            else:
+                if answers[server]["verdict"]["state"] != "unavailable":
+                    return answers[server]
+        self.last_asked = next(iter(answers or failures))
+        if not answers:
+            raise failures[self.last_asked]
+        return answers[self.last_asked]
 
     async def _members(self) -> Answer:
         answer = await self._anywhere("/v1/members")

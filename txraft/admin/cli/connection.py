@@ -31,6 +31,7 @@ from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file, fro
 from txraft.config.values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
+from txraft.net.client_tls import has_only_authority
 
 DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""
@@ -211,9 +212,9 @@ Work = Callable[[AdminClient, Screen], Awaitable[int]]
 """A command. Returns the exit status, or raises `TxraftError`, which is printed and gives exit status 1."""
 
 
-def run(options: argparse.Namespace, work: Work) -> int:
+def run(options: argparse.Namespace, work: Work, screen: Screen | None = None) -> int:
     """Run a command with a client for the cluster that `options` name. Starts the reactor. Return the exit status."""
-    screen = Screen(sys.stdout, sys.stderr, options.json)
+    screen = screen or Screen(sys.stdout, sys.stderr, options.json)
     try:
         target = target_of(options)
         make_http = http_maker(target.tls_dir, target.accept_no_tls)
@@ -248,6 +249,11 @@ def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[An
         from txraft.net.tls import client_credentials
     except ImportError as error:
         raise ConfigError(f"tls_dir: {error.name} is not installed: pip install 'txraft[tls]'") from None
+    if has_only_authority(tls_dir):
+        raise ConfigError(
+            f"tls_dir: {tls_dir} has only the authority's certificate; name the directory of an operator, which "
+            "`raftctl init` or `raftctl certs --operator NAME` has made"
+        )
     try:
         credentials = client_credentials(tls_dir)
     except ValueError as error:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable, Sequence
 
 from twisted.internet.defer import Deferred
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient, Answer, ErrorResponse
+from txraft.admin.client import AdminClient, Answer, ErrorResponse, problem_in
+from txraft.admin.problems import NoAnswer
 from txraft.errors import TxraftError
 
 EXIT_STATUSES = {"healthy": 0, "degraded": 1, "unavailable": 2}
@@ -54,6 +56,22 @@ def add_why_arguments(parser: argparse.ArgumentParser) -> None:
     connection.add_arguments(parser)
 
 
+class _MonitorScreen(Screen):
+    """Prints errors on stdout, too, because a monitor shows only that. The first line begins with "Unknown"."""
+
+    _prefix = "Unknown: "
+
+    def say(self, sentence: str) -> None:
+        self.line(f"{self._prefix}{sentence}")
+        self._prefix = "  "
+
+    def failed(self, error: TxraftError) -> None:
+        self.say(str(error))
+        # That advice is about a change.
+        if not isinstance(error, NoAnswer):
+            self.say(problem_in(error).kind.advice)
+
+
 def health(options: argparse.Namespace) -> int:
     """Run `raftctl health`. Return the exit status."""
     states: list[str] = []
@@ -61,20 +79,16 @@ def health(options: argparse.Namespace) -> int:
     async def ask(client: AdminClient, screen: Screen) -> int:
         try:
             answer = await client.health()
-        except TxraftError as error:
-            is_old = isinstance(error, ErrorResponse) and error.code == "not_found"
-            why_not = f"{client.last_asked} runs a release before 0.3; use `raftctl why`" if is_old else error
-            if not options.json:
-                # A monitor shows the first line of the output.
-                screen.answer({}, [tables.printable(f"Unknown: {why_not}")])
-            if is_old and not options.json:
-                return UNKNOWN
-            raise
+        except ErrorResponse as error:
+            if error.code != "not_found" or options.json:
+                raise
+            screen.say(f"{client.last_asked} runs a release before 0.3; use `raftctl why`")
+            return UNKNOWN
         states.append(answer["verdict"]["state"])
         screen.answer(answer, tables.verdict(answer["verdict"]))
         return 0
 
-    connection.run(options, ask)
+    connection.run(options, ask, None if options.json else _MonitorScreen(sys.stdout, sys.stderr))
     return EXIT_STATUSES.get(states[0], UNKNOWN) if states else UNKNOWN
 
 
