@@ -53,6 +53,16 @@ def test_a_later_server_waits_to_be_added_and_has_the_same_authority():
     assert pathlib.Path("10.0.0.4/tls/ca.pem").read_text() == pathlib.Path("10.0.0.1/tls/ca.pem").read_text()
 
 
+def test_a_later_server_gets_the_settings_of_the_others_unless_options_differ():
+    options = ["--machine=bank:Bank", "--cluster-name=shop", "--data-dir=~/my data", "--metrics-port=4000"]
+    main(["init", "10.0.0.1", "--operator=olga", *options])
+    assert main(["init", "10.0.0.4"]) == main(["init", "10.0.0.5", "--data-dir=/big"]) == 0
+    common = {"state_machine=bank:Bank", "client_port=29921", "cluster_name=shop", "metrics_port=4000"}
+    for host, own in (("10.0.0.4", "data_dir='~/my data'"), ("10.0.0.5", "data_dir=/big")):
+        assert {*common, own} <= set(pathlib.Path(host, "raft.conf").read_text().splitlines())
+    assert [path.parent.name for path in pathlib.Path("certs").rglob("client.key")] == ["olga"]
+
+
 def test_servers_on_one_machine_share_no_port_and_no_data():
     main(["init", "localhost:7001", "localhost:7002", "--data-dir", "/srv/raft"])
     one, two = (checked(f"localhost_{port}/raft.conf") for port in (7001, 7002))

@@ -101,7 +101,7 @@ def machines(shell: Shell, tmp_path: pathlib.Path, stack: contextlib.ExitStack) 
 @pytest.mark.long
 def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
     wait_until(lambda: machines.answers("raftctl health --server").startswith("Healthy"), "all have caught up")
-    machines.init("raftctl init --data-dir")
+    machines.init("raftctl init 10.0.0.4")
     for number in (4, 5):
         machines.start(number)
     wait_until(lambda: machines.answers("raftctl add --plan"), "the new server has started")

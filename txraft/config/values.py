@@ -85,14 +85,14 @@ class Key:
         :raises ConfigError: it isn't one. The message shows key and text, and says what to use.
         """
         try:
-            return self.kind.parse(expand(_unwrap(text, self.kind)))
+            return self.kind.parse(expand(unwrap(text, self.kind)))
         except ValueError as error:
             shown = text if text.isprintable() else ascii(text)
             raise ConfigError(f"{name}={shown} {error}") from None
 
     def doubt(self, name: str, text: str) -> str:
         """Return a sentence if a valid `text` probably isn't what the user meant, else an empty string."""
-        if self.kind.plausible_ms is None or not (number := expand(_unwrap(text, self.kind))).isdigit():
+        if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():
             return ""
         default_ms = self.kind.parse(self.default) if self.default else 0
         if not 0 < int(number) < max(self.kind.plausible_ms, default_ms // 20):
@@ -105,7 +105,7 @@ def in_quotes(path: object) -> str:
     return f"'{path}'" if '"' in str(path) else f'"{path}"'
 
 
-def _unwrap(text: str, kind: Kind) -> str:
+def unwrap(text: str, kind: Kind) -> str:
     """Return a value without its quotes and its `; comment`."""
     if quoted := _QUOTED.fullmatch(text):
         value = quoted[quoted.lastindex or 1]

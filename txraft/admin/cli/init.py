@@ -12,14 +12,17 @@ from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
 from txraft.config.keys import KEYS
-from txraft.config.sources import DEFAULT_FILE
+from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
+from txraft.config.values import unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_ip_address, is_wildcard, parse_address
+from txraft.text import decode
 
 Address = tuple[str, int]
 
 _HEADER = "# Written by raftctl init. `python -m txraft.config.reference` explains every key.\n"
+_COMMON_KEYS = ("state_machine", "data_dir", "cluster_name", "metrics_port")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,7 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Without SERVER, write a raft.conf for one server on this machine. Otherwise, write a directory for each "
         "server, with its raft.conf and its certificate. Run the command again in the same place for a server that "
-        "you will add. Existing files stay unchanged."
+        "you will add: it gets the settings of the others. Existing files stay unchanged."
     )
     parser.epilog = "Example: raftctl init 10.0.0.1 10.0.0.2 10.0.0.3"
     parser.add_argument(
@@ -40,11 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         ("--cluster-name", "cluster_name", "NAME", "name of the cluster"),
     ):
         parser.add_argument(
-            option,
-            metavar=metavar,
-            type=_value_of(key),
-            default=KEYS[key].default,
-            help=f"{what} (default: %(default)s)",
+            option, dest=key, metavar=metavar, type=_value_of(key), help=f"{what} (default: {KEYS[key].default})"
         )
     parser.add_argument(
         "--metrics-port",
@@ -56,8 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--operator",
         metavar="NAME",
         type=certs.client_name,
-        default="operator",
-        help="name in the certificate with which you operate the cluster (default: %(default)s)",
+        help="name in the certificate with which you operate the cluster (default: operator)",
     )
 
 
@@ -76,7 +74,21 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
+def _complete(options: argparse.Namespace, model: pathlib.Path | None) -> None:
+    """Give each option that is missing its value in `model`, the file of another server, or else its default."""
+    settings = from_file(decode(model.read_bytes(), "replace"), str(model), []) if model else []
+    texts = {plain_name(setting.name): setting.value for setting in settings}
+    for key in _COMMON_KEYS:
+        if getattr(options, key) is None:
+            try:
+                text = texts.get(key)
+                setattr(options, key, unwrap(text, KEYS[key].kind) if text else KEYS[key].default)
+            except ValueError as error:
+                raise ConfigError(f"{key}={text} {error}", str(model)) from None
+
+
 def _write_one(options: argparse.Namespace) -> list[str]:
+    _complete(options, None)
     path = pathlib.Path(options.dir, DEFAULT_FILE)
     if os.path.lexists(path):
         raise ConfigError(f"{path} exists and stays unchanged; remove it, or choose another --dir")
@@ -94,10 +106,14 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     directories = {server: home / _name_of(server) for server in servers}
     new = [server for server in servers if not os.path.lexists(directories[server] / DEFAULT_FILE)]
     if not new:
-        raise ConfigError(f"all these servers already have a directory in {home.absolute()}; nothing was changed")
+        raise ConfigError(
+            f"all these servers already have a directory in {home.absolute()}; nothing was changed. Edit their "
+            f"{DEFAULT_FILE}, or begin anew in an empty directory"
+        )
     known = [path for path in home.glob(f"*/{DEFAULT_FILE}") if path.read_bytes().startswith(_HEADER.encode())]
-    operator = home / "certs" / options.operator
-    operators = [] if operator.exists() else [options.operator]
+    _complete(options, min(known, default=None))
+    operator = home / "certs" / (options.operator or "operator")
+    operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
     made = certs.write_certificates(str(home / "certs"), [format_address(*each) for each in new], operators=operators)
     for server, certificate in zip(new, made, strict=False):
         shutil.copytree(certificate, directories[server] / "tls", dirs_exist_ok=True)
@@ -112,7 +128,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     return [
         *(f"Wrote {directories[server]}/, with {DEFAULT_FILE} and tls/." for server in new),
         "Copy each directory to its machine, and run `twistd -n raftcore` in it.",
-        f"There already is a cluster here, so they wait for `raftctl add {ids}`."
+        f"There already is a cluster here, so they wait for `raftctl add {ids}`. To correct the first members of "
+        "a cluster that has never started, begin anew in an empty directory."
         if known
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
         f"Keep {home / 'certs' / 'ca.key'} secret, and away from the servers: with it, anybody can join the cluster.",
@@ -146,10 +163,10 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
         lines += ["# Listen on all addresses, because a machine's own name often means 127.0.1.1."]
         lines += [f"rpc_bind_ip={bind_ip}"]
     lines += ["", "# Where operators connect.", f"http_bind_ip={bind_ip}", f"http_server_port={admin_port - place}", ""]
-    if options.machine == "kv":
+    if options.state_machine == "kv":
         lines += ["# Where Redis clients connect.", f"kv_interface={bind_ip}", f"kv_port={kv_port + place}"]
         lines += [f"kv_address={format_address(host, kv_port + place)}", ""] if bind_ip != host else [""]
-    elif ":" in options.machine:
+    elif ":" in options.state_machine:
         lines += ["# Where clients connect.", f"client_port={client_port - place}", ""]
     lines += [
         "# This server's certificate. Clients and operators need one, too: see `raftctl certs`.",
@@ -162,13 +179,13 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
 def _common_lines(options: argparse.Namespace, place: int = 0) -> str:
     is_shared = place and options.data_dir.startswith(("/", "~", "$"))
     data_dir = f"{options.data_dir}-{place + 1}" if is_shared else options.data_dir
-    metrics = (
-        options.metrics_port and f"\n# Where Prometheus connects.\nmetrics_port={int(options.metrics_port) + place}\n"
-    )
+    port = options.metrics_port or ""
+    metrics = f"\n# Where Prometheus connects.\nmetrics_port={int(port) + place}\n" if port.isdecimal() else ""
     return (
-        f"{metrics or ''}"
+        f"{metrics}"
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"
-        f"\n# What the cluster replicates: kv, the key-value store, or module:Class.\nstate_machine={options.machine}\n"
+        "\n# What the cluster replicates: kv, the key-value store, or module:Class.\n"
+        f"state_machine={options.state_machine}\n"
         f"\n# Give each of your clusters a name of its own.\ncluster_name={options.cluster_name}\n"
     )
 
