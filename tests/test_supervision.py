@@ -47,6 +47,8 @@ def test_a_pid_file_stays_only_if_its_process_may_be_a_server(tmp_path, name, st
         (tmp_path / "pid").write_text(str(other.pid))
         remove_stale_pid_file(str(tmp_path / "pid"))
     assert (tmp_path / "pid").exists() is stays
+    remove_stale_pid_file(str(tmp_path / "pid"))
+    assert not (tmp_path / "pid").exists(), "the process has ended"
 
 
 def test_a_pid_file_with_the_own_number_is_removed(tmp_path):

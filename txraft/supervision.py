@@ -26,13 +26,23 @@ def notify(state: str) -> None:
 
 def remove_stale_pid_file(path: str) -> None:
     """
-    Remove the pid file of a server that was killed, if its number now belongs to this process or to another program.
+    Remove the pid file of a server that was killed, if its number is unused, our own, or another program's.
 
     In a container, each start has the same numbers, and `twistd` would take itself for the old server. The lock of the
-    data directory still keeps a second server out.
+    data directory still keeps a second server out. `twistd` would remove a file with an unused number, too, but it logs
+    that as critical.
     """
-    # twistd itself handles a file that is missing or damaged, and a number without a process.
-    with suppress(OSError, ValueError):
-        pid = int(pathlib.Path(path).read_text())
-        if pid in (os.getpid(), os.getppid()) or b"twistd" not in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes():
+    # twistd itself handles a file that is missing or damaged.
+    with suppress(OSError, ValueError, OverflowError):
+        if not _may_be_server(int(pathlib.Path(path).read_text())):
             os.remove(path)
+
+
+def _may_be_server(pid: int) -> bool:
+    """:raises OSError: this process can't tell."""
+    try:
+        with suppress(PermissionError):
+            os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    return pid not in (os.getpid(), os.getppid()) and b"twistd" in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes()
