@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 import os
 import pathlib
 import socket
 import subprocess
 import tempfile
 import threading
+import urllib.request
 from collections.abc import Iterator
 
 import pytest
@@ -240,6 +242,21 @@ def server(tmp_path: pathlib.Path) -> Server:
 def occupied(port: int) -> Iterator[None]:
     with socket.create_server(("127.0.0.1", port)):
         yield
+
+
+@pytest.mark.process
+def test_why_names_a_data_directory_that_is_taken_literally(server: Server) -> None:
+    (server.directory / "~" / "x").mkdir(parents=True)
+    (server.directory / "~" / "x" / "lock").touch()
+
+    def get(path: str) -> dict:
+        with urllib.request.urlopen(f"http://127.0.0.1:{server.http_port}/v1/{path}", timeout=30) as answer:
+            return json.load(answer)
+
+    with server.started("data_dir=~/x"):
+        server.wait_for_leader()
+        assert "data_dir=~/x is taken literally, because there is data in" in " ".join(get("why")["waiting_for"])
+        wait_until(lambda: get("health")["verdict"]["state"] == "healthy", "the verdict ignores it")
 
 
 @pytest.mark.process

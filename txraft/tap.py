@@ -49,6 +49,7 @@ from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
+from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.open_files import Peers, raise_open_files_limit
 from txraft.plain_ports import PlainPorts
@@ -537,7 +538,7 @@ def make_node(
 ) -> RaftNode:
     """Return the node, not started yet."""
     log_writer, snapshot_writer = WriterThread(reactor), WriterThread(reactor, "txraft-snapshots")
-    return RaftNode(
+    node = RaftNode(
         settings=node_settings(config),
         log_store=make_store(config, log_writer, snapshot_writer, machine_id),
         transport=transport,
@@ -547,6 +548,9 @@ def make_node(
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=Forker(reactor, config.snapshot_child_timeout / 1000) if hasattr(os, "fork") else None,
     )
+    # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
+    node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
+    return node
 
 
 def node_settings(config: Config) -> NodeSettings:

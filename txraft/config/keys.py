@@ -55,6 +55,8 @@ class Config:
     """The values of these keys, as they were written."""
     warnings: tuple[str, ...] = ()
     """Sentences about settings that work, but probably not as the user wanted."""
+    path_warnings: tuple[str, ...] = ()
+    """Those of `warnings` that say that files are elsewhere than a path suggests."""
 
     interface: str = key(
         ADDRESS,

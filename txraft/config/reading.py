@@ -284,6 +284,7 @@ def parse_config(
         places={name: reading.found[name].where for name in reading.texts},
         texts=reading.texts,
         warnings=tuple(reading.warnings),
+        path_warnings=tuple(reading.path_warnings),
         **values,
     )
     for rule in _RULES:
@@ -303,6 +304,7 @@ class _Reading:
         self.found: dict[str, Setting] = {}
         self.problems: list[ConfigError] = []
         self.warnings: list[str] = []
+        self.path_warnings: list[str] = []
 
     @property
     def texts(self) -> dict[str, str]:
@@ -405,6 +407,7 @@ class _Reading:
             f"to a plain name, and correct {name}",
             name,
         )
+        self.path_warnings.append(self.warnings[-1])
         return literal
 
     def resolve_addresses(self, values: dict[str, Any]) -> None:
