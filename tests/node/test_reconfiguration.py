@@ -222,7 +222,11 @@ def test_the_error_for_another_programs_port_asks_for_the_rpc_port(monkeypatch):
     [
         (Change(removed=("s1", "s2", "s3")), "no voter would be left"),
         (Change(), "no server is named; say which ones to add, remove or move"),
-        (Change(voters=("s1",), removed=("s1",)), "s1: named more than once; name each server once"),
+        (Change(voters=("s1",), learners=("s1",)), "s1: named more than once; name each server once"),
+        (
+            Change(voters=("s1",), removed=("s1",)),
+            "s1: named more than once; to replace a server by itself, remove it, then add it",
+        ),
     ],
 )
 def test_an_impossible_change_is_refused(change, why):

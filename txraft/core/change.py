@@ -87,7 +87,9 @@ def first_membership(membership: Membership, change: Change) -> Membership | Non
         raise ChangeRefused("no server is named; say which ones to add, remove or move")
     twice = sorted({server_id for server_id in named if named.count(server_id) > 1})
     if twice:
-        raise ChangeRefused(f"{', '.join(twice)}: named more than once; name each server once")
+        replaces_itself = set(change.voters) & set(change.removed)
+        advice = "to replace a server by itself, remove it, then add it" if replaces_itself else "name each server once"
+        raise ChangeRefused(f"{', '.join(twice)}: named more than once; {advice}")
     voters = _sorted({*membership.wanted_voters, *change.voters} - {*change.learners, *change.removed})
     learners = _sorted({*membership.wanted_learners, *change.learners} - {*change.voters, *change.removed})
     addresses = _new_addresses(membership, change, {*voters, *learners})
