@@ -376,6 +376,17 @@ def test_recover_shows_data_and_risks_and_asks_for_the_cluster_name(config, data
     assert remains_of(recovered).membership.voters == ("127.0.0.1:29922",)
 
 
+def test_recover_takes_the_server_from_the_variables_of_a_container(config, data, typed, monkeypatch):
+    (config.parent / "app").mkdir()
+    monkeypatch.chdir(config.parent / "app")
+    monkeypatch.setenv("TXRAFT_DATA_DIR", str(config.parent / "raft-data"))
+    monkeypatch.setenv("TXRAFT_CLUSTER_NAME", "blue")
+    typed("blue\n")
+    assert main(["recover"]) == 0
+    with contextlib.closing(real_store(config)) as store:
+        assert remains_of(store.open()).membership.voters == ("127.0.0.1:29922",)
+
+
 def test_recover_twice_changes_nothing_more(config, data, typed, capsys):
     typed("blue\n")
     assert main(["recover", "--config", str(config)]) == 0

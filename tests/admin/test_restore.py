@@ -289,6 +289,16 @@ def test_restore_works_with_options_instead_of_raft_conf(tmp_path, backup, capsy
     store.close()
 
 
+def test_restore_takes_the_server_from_the_variables_of_a_container(tmp_path, backup, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for key, value in (("DATA_DIR", tmp_path / "volume"), ("INTERFACE", "10.0.0.9"), ("CLUSTER_NAME", "green")):
+        monkeypatch.setenv(f"TXRAFT_{key}", str(value))
+    assert main(["restore", str(backup)]) == 0
+    with contextlib.closing(store_of_directory(tmp_path / "volume")) as store:
+        recovered = store.open()
+    assert (recovered.identity.server_id, recovered.snapshot.meta.last_index) == ("10.0.0.9:29922", 70)
+
+
 def test_restoring_twice_gives_two_different_clusters(tmp_path, backup):
     ids = set()
     for name in ("a", "b"):

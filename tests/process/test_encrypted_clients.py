@@ -25,7 +25,7 @@ from real_servers import Server, leader_of
 import txraft
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import AsyncClient, connect
-from txraft.errors import Unavailable
+from txraft.errors import TxraftError, Unavailable
 from txraft.net.certificates import Pair, make_authority, make_operator_certificate
 from txraft.net.client_tls import make_context
 from txraft.passwords import PasswordHash
@@ -57,6 +57,12 @@ class Encrypted:
     def olga(self) -> str:
         """The directory with an operator's certificate."""
         return str(self.certs / "olga")
+
+    def add_user(self, **fields: str) -> None:
+        """Add a user, as the operator."""
+        url, body = f"https://127.0.0.1:{self.http_port}/v1/users/add", json.dumps(fields).encode()
+        request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
+        urllib.request.urlopen(request, timeout=30, context=make_context(self.olga)).close()
 
 
 def start(directory: pathlib.Path, stack: contextlib.ExitStack, *settings: str, port_key: str = "kv_port") -> Encrypted:
@@ -121,8 +127,8 @@ def strangers(certs: pathlib.Path) -> list[ssl.SSLContext | None]:
 def answer(port: int, request: bytes, context: ssl.SSLContext | None) -> bytes:
     """Return the first bytes that a port answers; empty if it closes the connection."""
     try:
-        with socket.create_connection(("127.0.0.1", port), timeout=30) as plain:
-            connection = plain if context is None else context.wrap_socket(plain)
+        plain = socket.create_connection(("127.0.0.1", port), timeout=30)
+        with plain if context is None else context.wrap_socket(plain) as connection:
             connection.sendall(request)
             found = connection.recv(100)
             # An alert of TLS isn't an answer.
@@ -163,20 +169,15 @@ def test_a_client_needs_no_certificate_only_while_it_needs_a_password(
     tmp_path: pathlib.Path, stack: contextlib.ExitStack
 ) -> None:
     made = start(tmp_path, stack, "accept_no_client_certificate=yes")
-    port, olga = made.server.client_port, make_context(made.olga)
+    port = made.server.client_port
     ENCRYPTION[port] = make_context(made.alice)
     leader_of([made.server])
     (tmp_path / "public").mkdir()
     authority = shutil.copy(made.certs / "ca.pem", tmp_path / "public")
     anonymous = make_context(str(tmp_path / "public"))
 
-    def add_user(**fields: str) -> None:
-        url, body = f"https://127.0.0.1:{made.http_port}/v1/users/add", json.dumps(fields).encode()
-        request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
-        urllib.request.urlopen(request, timeout=30, context=olga).close()
-
     assert answer(port, b"GET x\r\n", anonymous) == b""
-    add_user(name="ann", password=str(PasswordHash.of(b"correct-horse")))
+    made.add_user(name="ann", password=str(PasswordHash.of(b"correct-horse")))
     assert answer(port, b"GET x\r\n", anonymous).startswith(b"-NOAUTH")
     with redis.from_url(f"rediss://ann:correct-horse@127.0.0.1:{port}", ssl_ca_certs=authority) as client:
         assert client.set("x", "1")
@@ -185,11 +186,32 @@ def test_a_client_needs_no_certificate_only_while_it_needs_a_password(
     with anonymous.wrap_socket(socket.create_connection(("127.0.0.1", port), timeout=30)) as lurking:
         lurking.sendall(b"GET x\r\n")
         assert lurking.recv(100).startswith(b"-NOAUTH")
-        add_user(name="default", password="")
+        made.add_user(name="default", password="")
         with contextlib.suppress(ConnectionError, ssl.SSLError):
             lurking.sendall(b"GET x\r\n")
             assert lurking.recv(100) == b""
     assert answer(port, b"GET x\r\n", anonymous) == b""
+
+
+def test_a_typed_client_with_a_password_needs_only_the_authority(
+    tmp_path: pathlib.Path, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(str(BANK))
+    from bank import Bank
+
+    made = start(tmp_path, stack, "state_machine=bank:Bank", "accept_no_client_certificate=yes", port_key="client_port")
+    address, public = f"127.0.0.1:{made.server.client_port}", tmp_path / "public"
+    public.mkdir()
+    shutil.copy(made.certs / "ca.pem", public)
+    with connect(Bank, address, timeout=60, tls_dir=made.alice) as bank:
+        bank.deposit("ann", 20)
+    with connect(Bank, address, timeout=0.5, tls_dir=str(public)) as bank, pytest.raises(Unavailable):
+        bank.balance("ann")
+    made.add_user(name="ann", password=str(PasswordHash.of(b"correct-horse")))
+    with connect(Bank, address, timeout=60, tls_dir=str(public), user="ann", password="correct-horse") as bank:
+        assert bank.deposit("ann", 1) == 21
+    with connect(Bank, address, timeout=60, tls_dir=str(public)) as bank, pytest.raises(TxraftError, match="users"):
+        bank.balance("ann")
 
 
 def test_refused_txt_takes_effect_without_a_signal(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
@@ -369,6 +391,33 @@ def test_a_server_inside_of_a_program_encrypts(tmp_path: pathlib.Path, monkeypat
             address, alice = f"127.0.0.1:{client_port}", str(tmp_path / "certs" / "alice")
             async with AsyncClient(Bank, address, timeout=60, tls_dir=alice) as client:
                 return await client.call(Bank.balance, "ann")
+
+    assert asyncio.run(main()) == 20
+
+
+def test_a_server_inside_of_a_program_and_its_own_client_take_renewed_files(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new files are of another authority, so nothing works while one side has the old ones."""
+    monkeypatch.syspath_prepend(str(BANK))
+    monkeypatch.setattr("txraft.renewal.POLL_S", 0.05)
+    from bank import Bank
+
+    client_port, rpc_port = free_ports(2)
+    server_id, link = f"127.0.0.1:{rpc_port}", tmp_path / "tls"
+    for authority in ("old", "new"):
+        write_certificates(str(tmp_path / authority), [server_id])
+    link.symlink_to(tmp_path / "old" / server_id)
+    settings = {"rpc_port": rpc_port, "client_port": client_port, "http_server_port": None, "tls_dir": link}
+
+    async def main() -> int:
+        async with txraft.serve(Bank, data_dir=tmp_path / "data", **settings) as server:
+            link.unlink()
+            link.symlink_to(tmp_path / "new" / server_id)
+            new = str(tmp_path / "new" / server_id)
+            async with AsyncClient(Bank, f"127.0.0.1:{client_port}", timeout=60, tls_dir=new) as client:
+                await client.call(Bank.deposit, "ann", 20)
+            return await server.call(Bank.balance, "ann")
 
     assert asyncio.run(main()) == 20
 
