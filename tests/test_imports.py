@@ -193,6 +193,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "txraft.interfaces",
         "txraft.net.addresses",
         "txraft.node.membership",
+        "txraft.storage.bar",
         "txraft.storage.store",
         "txraft.storage.writer",
     ),

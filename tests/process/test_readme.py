@@ -105,6 +105,7 @@ NOT_RUN = {
     "openssl pkcs12": "asks for a password",
     "ssh -p 2222": "test_manhole_processes.py logs in by ssh",
     "telnet 127.0.0.1 2323": "test_manhole_processes.py logs in by telnet",
+    "raftctl bootstrap": "needs a server that is missing; test_founding_processes.py",
     "raftctl check": "test_replicas_processes.py",
     "raftctl rebuild": "needs servers that differ; test_replicas_processes.py",
     "raftctl user": "asks for a password; test_users_process.py",

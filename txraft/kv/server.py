@@ -347,8 +347,7 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         # The last waiting batch, which takes in more requests.
         self._open: _Batch | None = None
         self._kind_at_node = Kind.LOCAL
-        self._batches_at_node = 0
-        self._scripts_at_node = 0
+        self._batches_at_node = self._scripts_at_node = 0
         # The work that waits until the client has read replies.
         self._stalled: Callable[[], None] | None = None
         # Of the requests without an answer from the node.

@@ -72,6 +72,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="KEY=VALUE",
         help="setting of the state machine, as in raft.conf; can be repeated",
     )
+    _add_output_arguments(parser)
+
+
+def _add_output_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--ledger", type=pathlib.Path, metavar="FILE", help="append the totals to this file, as a line of JSON"
     )
