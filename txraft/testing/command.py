@@ -33,16 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "members. The same seed always gives the same run. The exit status is 0 if no safety property was violated."
     )
     parser.epilog = "Example: raftctl simulate --machine counter --seeds 100"
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
-        "--seeds",
-        type=int,
-        metavar="N",
-        help=f"number of seeds to run (default: {SEEDS}; with --machine, as many of them as fit into {MACHINE_S} s)",
-    )
-    which.add_argument("--seed", type=int, metavar="S", help="run only this seed, to repeat a failure")
-    which.add_argument("--minutes", type=float, metavar="M", help="run as many seeds as possible in this many minutes")
-    parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="number of the first seed (default: 0)")
+    _add_seeds(parser)
     parser.add_argument(
         "--profile",
         choices=[ALL, *sorted(PROFILES)],
@@ -85,6 +76,19 @@ def _add_output_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="for each kind of failure, write a short script and a test that replays it into this directory",
     )
+
+
+def _add_seeds(parser: argparse.ArgumentParser) -> None:
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--seeds",
+        type=int,
+        metavar="N",
+        help=f"number of seeds to run (default: {SEEDS}; with --machine, as many of them as fit into {MACHINE_S} s)",
+    )
+    which.add_argument("--seed", type=int, metavar="S", help="run only this seed, to repeat a failure")
+    which.add_argument("--minutes", type=float, metavar="M", help="run as many seeds as possible in this many minutes")
+    parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="number of the first seed (default: 0)")
 
 
 def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) -> int:
