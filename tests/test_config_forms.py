@@ -69,6 +69,7 @@ def test_all_these_name_the_same_directory(text):
         ("log_segment_bytes=1.5GiB", 3 << 29),
         ("log_segment_bytes=64Mi", 64 << 20),
         ("log_segment_bytes=64 kib", 64 << 10),
+        ("snapshot_bandwidth=10MB/s", 10_000_000),
         ("max_sessions=20,000", 20_000),
         ("max_sessions=20_000", 20_000),
         ("stop_timeout=5s", 5000),
@@ -116,6 +117,7 @@ def test_the_home_directory_is_expanded_in_every_path(name, path):
         ("max_sessions=20.000", "not a whole number"),
         ("stop_timeout=1,5s", "not a time"),
         ("http_host_names=*.example", "not a list of host names"),
+        *((f"snapshot_bandwidth=100{unit}", "looks like bits") for unit in ("Mb/s", " Mbit/s", "Mbps")),
         ("[production]\n[test]", "second section"),
         ("data_dir=a\nDATA_DIR=b", "already set"),
     ],
@@ -182,6 +184,12 @@ def test_a_time_that_was_probably_meant_as_seconds_gets_a_warning(line, is_doubt
     assert [f"{line} means " in warning for warning in report.warnings(parse(line))] == [True] * is_doubted
 
 
+def test_a_raft_log_that_was_probably_meant_for_messages_gets_a_warning():
+    [warning] = report.warnings(parse("log_file=/var/log/txraft.log"))
+    assert "raft.conf:1: log_file=/var/log/txraft.log is for the Raft log" in warning
+    assert report.warnings(parse("log_file=/fast/raft.log")) == []
+
+
 # -- the environment
 
 
@@ -211,8 +219,9 @@ def test_set_without_a_value_removes_a_key():
 
 def test_a_misspelt_variable_is_named():
     assert problem(TXRAFT_DATADIR="/data") == "TXRAFT_DATADIR: unknown variable; did you mean TXRAFT_DATA_DIR?"
-    [warning] = parse(TXRAFT_VERSION="1").warnings
-    assert warning.startswith("TXRAFT_VERSION: this variable is ignored")
+    for name in ("TXRAFT_VERSION", "TXRAFT_TOKEN"):
+        [warning] = parse(**{name: "1"}).warnings
+        assert warning.startswith(f"{name}: this variable is ignored")
 
 
 def test_an_empty_variable_is_not_set_but_an_empty_data_dir_is_refused():
@@ -220,8 +229,8 @@ def test_an_empty_variable_is_not_set_but_an_empty_data_dir_is_refused():
     assert "has no value" in problem(TXRAFT_DATA_DIR="")
 
 
-def test_variables_of_kubernetes_and_of_clients_are_no_keys():
-    names = ("SERVICE_HOST", "SERVICE_PORT_KV", "PORT_8877_TCP_ADDR", "KV_SERVICE_PORT", "TOKEN", "TEST_KEYS")
+def test_variables_of_kubernetes_and_of_tests_are_no_keys():
+    names = ("SERVICE_HOST", "SERVICE_PORT_KV", "PORT_8877_TCP_ADDR", "KV_SERVICE_PORT", "TEST_KEYS")
     config = parse(**{f"TXRAFT_{name}": "1" for name in names}, TXRAFT_KV_PORT="tcp://10.0.0.1:8877")
     assert (config.places, config.warnings) == ({}, ())
 

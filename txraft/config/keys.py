@@ -26,6 +26,7 @@ from txraft.config.values import (
     TEXT,
     YES_NO,
     Key,
+    bandwidth,
     key,
     keys_of,
     milliseconds,
@@ -134,7 +135,8 @@ class Config:
     log_file: str = key(
         PATH,
         "raft.log",
-        "Path of the log, relative to data_dir. The log consists of several files, which have this name and a number.",
+        "Path of the Raft log, relative to data_dir. It consists of several files, which have this name and a number. "
+        "They hold the data; for the server's messages, use `twistd --logfile`.",
     )
     core_map_file: str = key(
         PATH, "raft.state", "File for this server's term, vote and identity. A relative path starts at data_dir."
@@ -203,7 +205,7 @@ class Config:
         "heartbeats are late during a snapshot.",
     )
     snapshot_bandwidth: int = key(
-        size(0),
+        bandwidth(),
         "0",
         "How many bytes per second each transfer of a snapshot may use, to another server or to a backup. 0 means no "
         "limit. Set a limit if transfers slow down other traffic.",

@@ -69,4 +69,9 @@ def warnings(config: Config) -> list[str]:
             doubts["kv_interface"] = (
                 f"kv_interface={host} means {own} on this machine, so only local clients can connect"
             )
+    if "log_file" in config.places and config.log_file.startswith(("/var/log/", "/dev/std")):
+        doubts["log_file"] = (
+            f"log_file={config.log_file} is for the Raft log, which holds the data and must never be rotated. For the "
+            "server's messages, use `twistd --logfile`"
+        )
     return [*config.warnings, *(f"{config.places[name]}: {doubt}" for name, doubt in doubts.items() if doubt)]

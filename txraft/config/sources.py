@@ -20,7 +20,7 @@ DEFAULT_FILE = "raft.conf"
 
 _NO_KEY = re.compile(
     r"""TXRAFT_(
-        CONFIG | TOKEN | TEST_.*
+        CONFIG | TEST_.*
         # Kubernetes sets these for each service whose name begins with txraft.
         | (.*_)?SERVICE_(HOST|PORT.*) | (.*_)?PORT_\d+_(TCP|UDP).*
     )""",

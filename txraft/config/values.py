@@ -226,6 +226,18 @@ def size(minimum: int, maximum: int = 1 << 40) -> Kind:
     return Kind(f"A size from {allowed}", parse)
 
 
+def bandwidth() -> Kind:
+    """Return the kind of numbers of bytes per second. They may end in `/s`."""
+    amount = size(0)
+
+    def parse(text: str) -> int:
+        if re.search(r"(b/s|bps|bit|bit/s)$", text):
+            raise ValueError("looks like bits; write bytes per second, such as 10MB/s")
+        return int(amount.parse(text.removesuffix("/s")))
+
+    return Kind(amount.words, parse)
+
+
 def show_size(count: int) -> str:
     """Return `count` bytes as raft.conf spells them, in the largest unit that divides them: 65536 is "64 KiB"."""
     for unit in ("GiB", "MiB", "KiB"):
