@@ -288,7 +288,7 @@ class ITextPlugin(Interface):
     """
     Lets operators type commands for the plugin's machine. Implement it in addition to `IStateMachinePlugin`.
 
-    The status page, `/append_log_entry` and `log_reader` use it. Without it they append nothing, because one command
+    The log's page, `/append_log_entry` and `log_reader` use it. Without it they append nothing, because one command
     that makes `apply` raise an exception stops every server.
     """
 

@@ -248,7 +248,7 @@ class Config:
     http_server_port: int | None = key(
         PORT_OR_OFF,
         "29998",
-        "Port of the admin HTTP, which has a status page, and the API that `raftctl` uses.",
+        "Port of the admin HTTP, which has the dashboard, and the API that `raftctl` uses.",
         section="Admin HTTP",
     )
     http_bind_ip: str = key(
