@@ -393,7 +393,7 @@ def test_a_lost_log_is_refused(server):
     server.write(HardState(1, "s1"), [])
     server.close()
     server.disk.remove_file(server.segments()[0])
-    with pytest.raises(StorageError, match=r"log\.0000000000000001: missing.*add the server to the cluster again"):
+    with pytest.raises(StorageError, match=r"log\.0000000000000001: missing.*changed log_file.*add the server"):
         server.open()
 
 

@@ -142,7 +142,7 @@ class LogStore:
         if not sequences:
             raise StorageError(
                 f"{segment_path(self._log_file, 1)}: missing, but {self._state_file.path} shows that this server had "
-                f"a log. {REMEDY}"
+                f"a log. If you have changed log_file, change it back. {REMEDY}"
             )
         wal = self._open_wal(identity)
         runs = self._recover_log(wal, snapshot)
