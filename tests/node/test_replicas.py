@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
 import pytest
 from twisted.logger import LogLevel, capturedLogs, formatEvent
@@ -12,6 +13,7 @@ from txraft.core.change import Change
 from txraft.errors import CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
 from txraft.node.digests import Digest
 from txraft.node.replicas import DELAY_S
+from txraft.node.snapshot_taking import SnapshotTaker
 from txraft.testing.cluster import Cluster
 from txraft.testing.snapshot_truth import DIRECTORY
 
@@ -285,6 +287,38 @@ def test_a_rebuild_replaces_the_state_and_keeps_the_old_snapshots():
     assert len(files) == 2
     assert f"before-rebuild-{index}/{old.meta.last_index:020d}" in files[0]
     cluster.check_replay()
+
+
+def test_nothing_is_applied_while_the_old_state_is_saved_without_a_fork(monkeypatch):
+    cluster, takers = started(), []
+    odd = followers(cluster)[0]
+
+    def streaming_taker(state, store, describe, clock, forker, settings):
+        """As for a typed machine, which has no image."""
+        takers.append(SnapshotTaker(state, store, describe, clock, None, settings))
+        takers[-1]._image, takers[-1]._stream = None, SimpleNamespace(chunks=state.machine.image)
+        return takers[-1]
+
+    monkeypatch.setattr("txraft.node.rebuilding.SnapshotTaker", streaming_taker)
+    raft, leader = quarantine(cluster, odd).raft, cluster.elect()
+    rebuild(cluster, odd)
+    indexes = set()
+    while not takers or takers[0].holds_state:
+        assert leader.raft.log.last_index < 10_000, "the rebuild doesn't go on"
+        leader.propose(b"x")
+        cluster.run(0.0005)
+        if takers and takers[0].holds_state:
+            indexes.add((raft.applied_index, raft.commit_index))
+    applied, committed = map(set, zip(*indexes, strict=True))
+    assert (len(applied), len(committed) > 1) == (1, True)
+    await_equal(cluster)
+
+
+def test_an_empty_server_says_why_it_is_not_checked():
+    cluster = Cluster()
+    cluster.record.compares = True
+    cluster.start(cluster.ids[0])
+    assert shown(cluster, cluster.ids[0]).why_unchecked == "this server belongs to no cluster yet"
 
 
 def test_a_server_that_is_down_is_rebuilt_when_it_returns():

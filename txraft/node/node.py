@@ -857,7 +857,7 @@ class RaftNode(Service):
 
     def _can_apply(self, raft: Raft) -> bool:
         """Whether there is an entry to apply, or a read to answer."""
-        if self.snapshots.taker.holds_state:
+        if self.snapshots.taker.holds_state or self.replicas.holds_state:
             return False
         return raft.applied_index < self._apply_index or self._reads.can_answer(raft.applied_index)
 

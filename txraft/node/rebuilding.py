@@ -67,6 +67,11 @@ class Rebuilder:
         self._is_restoring = False
         self._retry_at = 0.0
 
+    @property
+    def holds_state(self) -> bool:
+        """See `SnapshotTaker`."""
+        return self._taker is not None and self._taker.holds_state
+
     def save(self, offer: Snapshot, index: int) -> Deferred[None]:
         """
         Keep the present state and its snapshots for good, since `offer` will replace them. Fails with `StorageError`.
@@ -90,7 +95,7 @@ class Rebuilder:
             if raft.is_restored and raft.applied_index:
                 settings, describe = node.settings.for_taking(), node.snapshots.describe
                 self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
-                await self._taker.take()
+                await self._taker.take().addBoth(self._released)
         except StorageError as error:
             self._wait(error)
             raise
@@ -99,6 +104,11 @@ class Rebuilder:
             _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
         self._saved, self.problem = key, ""
         _log.info("the old state is kept in {name} in the snapshot directory", name=name)
+
+    def _released(self, outcome: Any) -> Any:
+        """Apply the entries that have waited for the state."""
+        self._node.arm_flush()
+        return outcome
 
     def _wait(self, error: BaseException) -> None:
         self.problem, self._retry_at = str(error), self._clock.seconds() + RETRY_S

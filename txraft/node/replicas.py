@@ -105,6 +105,11 @@ class Replicas:
         alarm = self._own_alarm if self.is_quarantined else None
         return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
 
+    @property
+    def holds_state(self) -> bool:
+        """Whether the living state is being saved before a rebuild. Nothing may be applied then."""
+        return self._rebuilder.holds_state
+
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
         return 0 < self.rebuild_index <= offer.meta.last_index
@@ -296,6 +301,8 @@ class Replicas:
         """Return why a leader appends no check; empty if it does."""
         if self.digester.machine is None:
             return _NO_DIGEST
+        if not raft.membership.members:
+            return "this server belongs to no cluster yet"
         if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
             return "the cluster has only one member"
         upgrades = self._node.upgrades
