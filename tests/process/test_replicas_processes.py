@@ -163,6 +163,7 @@ def test_if_all_states_differ_all_servers_serve_until_one_state_is_chosen(
     await_comparison(servers, differing=sorted(each.id for each in servers), quarantined=[], parts=[attribute])
     kept = leader_of(servers)
     wait_until(lambda: f"#error] The state differs between servers in {attribute}" in kept.output, "an error is logged")
+    assert "before you restart a server" in kept.status["waiting_for"][0]
     assert "rebuild --keep" in kept.status["waiting_for"][0]
     # Clients ask the leader.
     state, other = state_at(shop, kept), next(server for server in servers if server is not kept)

@@ -115,7 +115,7 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
     if disputed := [server_id for server_id in status.differing if server_id not in status.quarantined]:
         sentences.append(
             f"The state differs between servers{where}, and no majority agrees with {', '.join(disputed)}. Clients get "
-            f"different results. {agreed} Correct the cause, then choose the state to keep: `raftctl rebuild --keep "
-            "SERVER`."
+            f"different results. {agreed} Choose the state to keep before you restart a server, since a restart can "
+            "change its state: `raftctl rebuild --keep SERVER`. Then correct the cause."
         )
     return sentences

@@ -27,7 +27,8 @@ def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `raftctl rebuild`."""
     parser.description = (
         "Replace the state of a server that differs by the majority's, then compare again. The server keeps running, "
-        "and keeps its old state in before-rebuild-INDEX in its snapshot directory. Correct the cause first."
+        "and keeps its old state in before-rebuild-INDEX in its snapshot directory. With --keep, do this before you "
+        "restart a server, since a restart can change its state."
     )
     parser.epilog = _EXIT_HELP
     parser.add_argument("target", type=server_id, metavar="SERVER", help="the server whose state is replaced")
