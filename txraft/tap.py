@@ -36,7 +36,7 @@ from txraft.admin.private_files import read_private
 from txraft.config import report
 from txraft.config.disk import make_store, require_own_data
 from txraft.config.embedded import machine_overrides
-from txraft.config.keys import Config
+from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, find_state_machine, id_of, installed_state_machines
 from txraft.config.reading import NotInDns, check_client_port, load_config
 from txraft.config.sources import default_file
@@ -49,6 +49,7 @@ from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
+from txraft.node.identity import restored_alone
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.open_files import Peers, raise_open_files_limit
@@ -550,6 +551,7 @@ def make_node(
     )
     # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
+    node.checks.append(functools.partial(restored_alone, node, cluster_id_of(config.cluster_name, [config.server_id])))
     return node
 
 

@@ -236,6 +236,27 @@ def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
 
 
 @long
+def test_servers_that_were_all_restored_say_that_they_are_separate_clusters(machines):
+    first, second = both = machines(2)
+    start([first], [first])
+    write([first])
+    first.does("backup", "saved")
+    first.wipe()
+    for server in both:
+        server.configure(both)
+        assert "separate cluster" in server.does("restore", str(first.directory / "saved"))
+    start(both, both)
+    first.says(f"a cluster of its own, although `servers` lists {second.id}")
+    second.says(f"a cluster of its own, although `servers` lists {first.id}")
+
+    second.wipe()
+    start([second], both)
+    leader_of([first]).does("add", second.id)
+    wait_until(lambda: first.status()["waiting_for"] == [], "the server is healthy")
+    have_it(both)
+
+
+@long
 def test_a_recovery_keeps_the_data_of_a_second_cluster_of_one(machines):
     first, others = grown_from_one(machines, 3)
     start([first], [first])

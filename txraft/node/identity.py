@@ -11,7 +11,7 @@ Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txra
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING
 
@@ -97,6 +97,24 @@ def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> s
     # Not from the log, whose first entries may be from before a recovery.
     leader = transport.identities().get(raft.leader_id or "")
     return leader.cluster_id if leader is not None else ""
+
+
+def restored_alone(node: RaftNode, restored_name: str) -> Iterator[Reason]:
+    """
+    Yield a reason while a restored server lacks all other listed ones. Each of them may have been restored, too.
+
+    :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
+    """
+    us, raft = node.identity, node.raft
+    if raft is None or raft.membership.members != (us.server_id,) or ids.name_of(us.cluster_id) != restored_name:
+        return
+    if others := sorted({*node.settings.bootstrap} - {us.server_id}):
+        sentence = (
+            f"This server is a cluster of its own, although `servers` lists {', '.join(others)}. Start the listed "
+            "servers with empty data directories, and run `raftctl add`. If you have restored the backup there, too, "
+            "they are separate clusters that take writes."
+        )
+        yield Reason("restored_alone", sentence)
 
 
 class _Answer(Enum):

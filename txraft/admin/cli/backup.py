@@ -333,7 +333,7 @@ def restore_backup(
     return (
         f"Done: {config.data_dir} has the state at entry {saved.last_index} of cluster {saved.cluster_id}. "
         f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with "
-        "`raftctl add`."
+        "`raftctl add`. They must be empty: each further restore makes a separate cluster."
     )
 
 
