@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import time
 import weakref
 from collections.abc import Sequence
 from hashlib import sha1
@@ -14,6 +15,7 @@ from redis_replies import Reply, parse
 
 from txraft.kv import interpreter
 from txraft.kv.budget import MAX_MEMORY, MAX_WORK, Budget
+from txraft.kv.capacity import hard_limit
 from txraft.kv.connection import Limits
 from txraft.kv.fields import pack_fields
 from txraft.kv.machine import CORRUPT, Op, Query, pack_limit, pack_set, pack_transaction
@@ -195,7 +197,28 @@ def test_flags_decide_what_a_script_may_do_while_the_state_is_full(server: Serve
     assert (replies[0], replies[1][1][:4]) == (("+", b"OK"), b"OOM ")
 
 
+def test_scripts_that_allow_oom_cannot_let_the_state_grow_for_ever(server: Server) -> None:
+    client, flag = server.connect(), "#!lua flags=allow-oom\n"
+    server.node.propose(pack_limit(100))
+    replies = [client.ask("EVAL", flag + f"return redis.call('setrange', {key}, 4e5, 'x')", 0) for key in range(5)]
+    assert [reply[:4] for reply in replies] == [b":400"] * 3 + [b"-OOM"] * 2
+    assert server.machine.used_bytes > hard_limit(100)
+    assert client.ask("EVAL", flag + "return redis.call('del', 0)", 0) == b":1\r\n"
+
+
 # -- outside the log
+
+
+def test_a_query_sees_the_present_time_and_not_that_of_the_last_entry(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, source = server.connect(), "return table.concat(redis.call('time'), ' ')"
+    server.node.time_ms = 5000
+    monkeypatch.setattr(time, "time_ns", lambda: 9_000_007_000)
+    assert client.ask("EVAL", source, 0) == b"$3\r\n5 0\r\n"
+    assert client.ask("EVAL_RO", source, 0) == b"$3\r\n9 7\r\n"
+    _, replies = transact(server, [("INCR", "a"), ("EVAL_RO", source, 0)])
+    assert replies[1] == ("$", b"5 0")
 
 
 def test_a_new_read_only_script_is_stored_by_an_entry_that_does_not_run_it(server: Server) -> None:

@@ -19,7 +19,7 @@ ABORTED_OUT_OF_MEMORY = Refused(b"EXECABORT Transaction discarded because of: " 
 
 def hard_limit(max_bytes: int) -> int:
     """
-    Return the size from which a script that has begun with a deletion can't add data either.
+    Return the size from which a script can't add data, even if it has begun with a deletion or has `allow-oom`.
 
     Below it, such a script runs to its end, as in Redis. But scripts that delete a little and add more must stop, too.
     """

@@ -12,13 +12,14 @@ from a command, also the error for an unknown one, may only change with the vers
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from txraft.kv.budget import Budget, OverBudget
 from txraft.kv.calls import Access, Call, CallRefused, Given, integer
-from txraft.kv.capacity import OUT_OF_MEMORY
+from txraft.kv.capacity import OUT_OF_MEMORY, hard_limit
 from txraft.kv.costs import PRICED, Forecast, reply_cost, search_work
 from txraft.kv.fields import CorruptCommand
 from txraft.kv.interpreter import Interpreter
@@ -211,9 +212,10 @@ def _ping(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _time(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    """Return the time of the script's entry in the log."""
-    seconds, ms = divmod(keys.time_ms, 1000)
-    return [b"%d" % seconds, b"%d" % (ms * 1000)]
+    """Return the time of the script's entry. A query gets this server's time, since the last entry may be old."""
+    is_query = keys.budget is not None and keys.budget.is_query
+    time_us = time.time_ns() // 1000 if is_query else keys.time_ms * 1000
+    return [b"%d" % part for part in divmod(time_us, 10**6)]
 
 
 def _select(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -281,7 +283,7 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
     if flags is not None and was_full and not has_no_writes:
         if b"allow-oom" not in flags:
             return OUT_OF_MEMORY
-        keys.is_full = False
+        keys.is_full = keys.used_bytes > hard_limit(keys.max_bytes)
     with _budget_of(keys) as budget:
         commands = _BudgetedCommands(keys, context, is_read_only or has_no_writes, budget)
         try:
