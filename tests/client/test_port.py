@@ -97,7 +97,7 @@ class Node:
     def status(self) -> Any:
         addresses = {"s1": "s1:1", "s2": "s2:1", "s3": ""}
         members = [SimpleNamespace(server_id=name, client_address=address) for name, address in addresses.items()]
-        return SimpleNamespace(server_id="s2", leader_id="s1", members=members)
+        return SimpleNamespace(server_id="s2", leader_id="s1", members=members, cluster_id="c.0.1")
 
 
 class Client:
@@ -126,7 +126,8 @@ class Client:
 
 
 def test_hello_tells_where_the_servers_and_the_leader_are() -> None:
-    assert Client().send(Hello(VERSION)) == [Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True)]
+    welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1")
+    assert Client().send(Hello(VERSION)) == [welcome]
 
 
 def test_requests_are_answered_in_the_order_of_their_results() -> None:

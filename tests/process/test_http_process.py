@@ -70,7 +70,9 @@ def start_all(stack: contextlib.ExitStack, *servers: Admin) -> None:
     for server in servers:
         server.start(stack)
     for server in servers:
-        wait_until(lambda: server.status()["role"] in ("leader", "passive"), "its admin HTTP")  # noqa: B023
+        # The first server is passive, too, until it has bootstrapped the cluster.
+        role = "leader" if "servers=" in (server.directory / "raft.conf").read_text() else "passive"
+        wait_until(lambda: server.status()["role"] == role, f"it is {role}")  # noqa: B023
 
 
 def test_a_cluster_of_three_is_managed_by_http(tmp_path, stack):

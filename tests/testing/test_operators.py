@@ -29,7 +29,8 @@ def test_a_removed_server_gets_an_empty_disk_and_is_added_again():
     simulation, done = run("2000 renew leader-0 s2", "6000 client leader-0 write k1")
     assert (done["renew"], done["renewed"], done["change: done"], done["M10"]) == (1, 1, 2, 1)
     assert "s2" in simulation.cluster._rafts["s2"].membership.voters
-    assert not simulation.cluster.is_founder("s2")
+    assert simulation.cluster.is_named("s2")
+    assert simulation.cluster.wiped_members() == []
 
 
 def test_a_member_is_reached_at_its_new_address():

@@ -6,6 +6,7 @@ The reasons follow from this server's own state. No other server is asked. Other
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from typing import TYPE_CHECKING
@@ -273,7 +274,9 @@ def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) 
     if raft.membership.is_changing:
         yield from (_waits("membership_change", sentence) for sentence in _change(raft, leader, transport))
     if missing := node.upgrades.missing(raft):
-        yield _waits("machine_upgrade", f"A new version of the state machine waits for {', '.join(missing)}.")
+        # The verdict ignores this. A rolling upgrade waits for "healthy" after each server.
+        sentence = f"A new version of the state machine waits for {', '.join(missing)}."
+        yield Reason("machine_upgrade", sentence, grace_s=math.inf)
     heir = leader.reconfiguration.transfer_to
     if heir is not None:
         lack = raft.log.last_index - leader.progress[heir].match_index if heir in leader.progress else 0

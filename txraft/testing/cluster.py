@@ -331,6 +331,10 @@ class Cluster:
         possible = self._invariants.possible_memberships(self._rafts.values())
         return any(server_id in membership.members for membership in possible)
 
+    def is_pinned(self, server_id: str) -> bool:
+        """The name of `is_named` in release 0.2."""
+        return self.is_named(server_id)
+
     def is_named(self, server_id: str) -> bool:
         """Return whether the log names a data directory for this server, before and after any change in progress."""
         possible = self._invariants.possible_memberships(self._rafts.values())
