@@ -342,6 +342,37 @@ def test_post_init_makes_again_what_cannot_be_stored_and_changes_nothing_else():
     assert (restored.history, restored.count, restored.lock.locked()) == (["new"], 5, False)
 
 
+@pytest.mark.parametrize(
+    "make",
+    [lambda: collections.defaultdict(lambda: 0), lambda: frozenset([range(3)]), lambda: {range(3): "a"}],
+)
+def test_post_init_makes_a_container_again_that_cannot_be_stored(make):
+    kind = dataclasses.make_dataclass("Net", [], namespace={"__post_init__": lambda it: vars(it).update(index=make())})
+    assert kept(kind(), kind).index == make()
+
+
+@dataclasses.dataclass
+class Customer:
+    orders: int
+    notes: dict[str, list[str]]
+
+
+@dataclasses.dataclass
+class Order:
+    customer: Customer
+
+    def __post_init__(self):
+        self.customer.orders += 1
+        self.customer.notes["orders"].append("new")
+
+
+def test_an_upgrade_does_not_repeat_what_post_init_did_to_other_objects():
+    customer = Customer(0, {"orders": []})
+    first = founded(machine_with(orders=list[Order]), orders=[Order(customer), Order(customer)])
+    upgraded = restarted(first, machine_with(2, orders=list[Order]))
+    assert upgraded.machine.orders[0].customer == Customer(2, {"orders": ["new", "new"]})
+
+
 def local_record():
     return dataclasses.make_dataclass("Hidden", ["x"])(1)
 
@@ -401,6 +432,17 @@ def test_a_new_field_gets_its_default_and_an_old_class_drops_it():
     assert [*map(vars, upgraded.machine.points)] == [{"x": 1, "tags": [], "twice": 2}, {"x": 2, "tags": [], "twice": 4}]
     assert upgraded.machine.points[0].tags is not upgraded.machine.points[1].tags
     assert not hasattr(restarted(upgraded, type(first.machine)).machine.points[0], "tags")
+
+
+def test_an_old_class_keeps_all_of_its_state_in_a_snapshot_of_a_class_with_more_types():
+    old = dataclasses.make_dataclass("Point", [("x", Literal[1])])
+    new = dataclasses.make_dataclass("Point", [("x", Literal[1, 2]), ("size", Size, Size.SMALL)])
+    point = old(1)
+    point.done = True
+    first = founded(machine_with(points=list[old]), points=[point, point])
+    upgraded = restarted(first, machine_with(2, points=list[new]))
+    one, other = restarted(upgraded, type(first.machine)).machine.points
+    assert (vars(one), one is other) == ({"x": 1, "done": True}, True)
 
 
 AsDict = TypedDict("Job", {"name": str})  # noqa: UP013

@@ -44,7 +44,18 @@ import msgspec
 from msgspec import inspect
 
 from txraft.typed.encoding import StateCodec, exact, parts_of, sorted_items
-from txraft.typed.records import ENUM, RECORD, ROW, Classes, Record, classes_in, family_of, record_of
+from txraft.typed.records import (
+    ENUM,
+    RECORD,
+    ROW,
+    Classes,
+    Incomplete,
+    Record,
+    classes_in,
+    complete_all,
+    family_of,
+    record_of,
+)
 
 CHUNK_BYTES = 1 << 20
 """The largest chunk. Most are near `PIECE_BYTES`."""
@@ -323,8 +334,13 @@ class _Writer:
             for kind in {*map(type, values)} - _PLAIN - {tuple, frozenset, *_SCALARS, *_CONTAINERS.values()}:
                 if not self._classes.name_of(kind):
                     return False
-            containers = [each for each in values if type(each) in (tuple, *_CONTAINERS.values())]
-            values = [item for each in containers for item in (each.values() if isinstance(each, dict) else each)]
+            containers = [each for each in values if type(each) in (tuple, frozenset, *_CONTAINERS.values())]
+            try:
+                for each in containers:
+                    self._factory(getattr(each, "default_factory", None))
+            except NotStorable:
+                return False
+            values = [*chain(*containers, *(each.values() for each in containers if isinstance(each, dict)))]
         return True
 
     def _require_hashable(self, items: list[Any]) -> None:
@@ -375,10 +391,10 @@ class Reader:
         self._objects: list[Any] = []  # The mutable ones, by number.
         self._mutables = 0  # How often one has appeared.
         self._unfilled: deque[tuple[list[Any], list[int]]] = deque()
-        self._converts = False
+        self._may_lack_classes = False
         # Both need the whole state.
         self._late_fills: list[tuple[Callable[..., None], Any, Any]] = []
-        self._incomplete: list[tuple[Record, list[Any], list[str]]] = []
+        self._incomplete: list[Incomplete] = []
         self._steps = self._attributes()
         next(self._steps)
 
@@ -408,15 +424,17 @@ class Reader:
         state, converted = {}, []
         for name, old_labels in (yield).items():
             self._classes = self._image.classes[name]
-            self._converts = not {*old_labels} <= {*self._image.labels[name]}
-            converted += [name] * self._converts
+            written, own = {*old_labels}, {*self._image.labels[name]}
+            self._may_lack_classes = not written <= own
+            # A writer with a later class has only added to the type. To convert would lose what isn't a field.
+            if self._may_lack_classes and (self._is_upgrade or not own <= written):
+                converted.append(name)
             [state[name]] = self._values(iter((yield)))
             while self._unfilled:
                 yield from self._fill(*self._unfilled.popleft())
         for fill, container, items in self._late_fills:
             fill(container, items)
-        for about, records, kept in self._incomplete:
-            about.complete(records, kept)
+        complete_all(self._incomplete)
         for name in converted:
             codec = StateCodec(exact(self._image.types[name]))
             state[name] = codec.decode(codec.encode(state[name]))
@@ -488,9 +506,9 @@ class Reader:
         return (yield from self._records(kind, *rest))
 
     def _class(self, family: str, name: str) -> Any:
-        """Return the class of this name. None: it has gone, and the attribute is converted from plain values."""
+        """Return the class of this name. None: this version lacks it, so its objects become plain values."""
         kind = self._classes.find(family, name)
-        if kind is None and not self._converts:
+        if kind is None and not self._may_lack_classes:
             raise ValueError(f"the snapshot has a {name}, and {self._image.name} has no such class; add it again")
         return kind
 

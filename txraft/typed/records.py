@@ -17,7 +17,7 @@ import sys
 import typing
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from itertools import chain, repeat
 from operator import setitem
 from types import MemberDescriptorType
 from typing import Any
@@ -172,22 +172,59 @@ class Record:
             self.set(records, name, [self._defaults[name]() for _ in records])
 
     def complete(self, records: Sequence[Any], kept: Sequence[str]) -> None:
-        """Let `__post_init__` add what the snapshot lacks. The attributes `kept` stay as they are."""
+        """Let `__post_init__` add what the snapshot lacks. The attributes `kept` stay the same objects."""
         for record in records:
             values = [self.get([record], name)[0] for name in kept]
-            containers = [(value, copy.copy(value)) for value in values if type(value) in (list, dict, set)]
             # It may refuse values that commands have assigned since. The other servers have them, too.
             with contextlib.suppress(Exception):
                 record.__post_init__()
             for name, value in zip(kept, values, strict=True):
                 self.set([record], name, [value])
-            for container, content in containers:
-                container.clear()
-                (container.extend if type(container) is list else container.update)(content)
 
 
 record_of = functools.cache(Record)
 
+Incomplete = tuple[Record, list[Any], list[str]]
+"""Restored objects of one class, and the attributes that they have from the snapshot."""
+
+
+def complete_all(incomplete: Sequence[Incomplete]) -> None:
+    """
+    Let `__post_init__` add what the snapshot lacks, and undo all that it changes in what the snapshot had.
+
+    It ran when the object was made. A second `self.customer.orders += 1` would count on this server alone.
+    """
+    kept = {id(record): names for _, records, names in incomplete for record in records}
+    attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
+    containers: list[tuple[Any, Any]] = []
+    seen: set[int] = set()
+    waiting = [record for _, records, _ in incomplete for record in records]
+    while waiting:
+        value = waiting.pop()
+        kind: Any = type(value)
+        if kind in _PLAIN or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, list | deque | bytearray | set | dict):
+            containers.append((value, copy.copy(value)))
+            waiting += chain(value, value.values()) if isinstance(value, dict) else value
+        elif isinstance(value, tuple | frozenset):
+            waiting += value
+        elif family_of(kind) == RECORD:
+            about, records = record_of(kind), [value]
+            for name in kept[id(value)] if id(value) in kept else about.names_in(value):
+                attributes.append((about, records, name, values := about.get(records, name)))
+                waiting += values
+    for about, records, names in incomplete:
+        about.complete(records, names)
+    for about, records, name, values in attributes:
+        about.set(records, name, values)
+    for container, content in containers:
+        container.clear()
+        (getattr(container, "extend", None) or container.update)(content)
+
+
+_PLAIN = {type(None), bool, int, float, str, bytes}
 _NO_DEFAULT = dataclasses.MISSING, msgspec.NODEFAULT
 
 
