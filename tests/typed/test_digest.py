@@ -7,6 +7,7 @@ import datetime as dt
 import enum
 import itertools
 import os
+import re
 import subprocess
 import sys
 import uuid
@@ -73,7 +74,11 @@ SHARED = [1]
 GROUPS = [
     [None],
     [0, 0.0, -0.0, Decimal("0.00")],
-    [1, 1.0, Decimal(1)],
+    [1, 1.0, Decimal(1), 1 + 0j],
+    [1 + 2j],
+    [msgspec.UNSET],
+    [re.compile("a")],
+    [re.compile("a", re.IGNORECASE)],
     [1.5],
     [Decimal("0.10"), Decimal("0.1")],
     [Decimal("1E+999999")],

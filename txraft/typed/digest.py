@@ -12,6 +12,7 @@ import dataclasses
 import datetime as dt
 import functools
 import hashlib
+import re
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from decimal import Decimal
@@ -98,6 +99,12 @@ class _Tree:
             return _encode(("duration", value.days, value.seconds, value.microseconds))
         if isinstance(value, dt.date | dt.time):
             return _encode(value.isoformat())
+        if value is msgspec.UNSET:
+            return _encode(("unset",))
+        if isinstance(value, complex):
+            return self.digest(("complex", value.real, value.imag) if value.imag else value.real, depth)
+        if isinstance(value, re.Pattern):
+            return self.digest(("pattern", value.pattern, value.flags), depth)
         if dataclasses.is_dataclass(value) or isinstance(value, msgspec.Struct):
             return _joined(b"r", [])
         # Such as a UUID. This raises a TypeError that names an unknown type.
