@@ -203,6 +203,7 @@ class RaftService(Service):
         """
         if self._client is None:
             return fail(Stopped(self._why_stopped))
+        self._require_own_process()
         return self._client.call(method, *args, **kwargs)
 
     def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -213,8 +214,7 @@ class RaftService(Service):
         """
         if self._client is None:
             raise Stopped(self._why_stopped)
-        if self._pid != os.getpid():
-            raise RuntimeError(FORKED)
+        self._require_own_process()
         if not is_other_thread(self._reactor):
             raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
         call: Any = partial(self.call, method, *args, **kwargs)
@@ -232,7 +232,12 @@ class RaftService(Service):
         """
         if self._client is None:
             raise Stopped(self._why_stopped)
+        self._require_own_process()
         return self._client.watch(method, *args, **kwargs)
+
+    def _require_own_process(self) -> None:
+        if self._pid != os.getpid():
+            raise RuntimeError(FORKED)
 
 
 def serve(

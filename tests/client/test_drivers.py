@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from typing import Any
 
 import pytest
@@ -57,6 +58,18 @@ def test_a_deferred_fires_with_the_result_of_the_method() -> None:
     assert not isinstance(command, Hello)
     server.send(Result(command.id, encode_result(signature_of(Bank.deposit), 25)))
     assert results == [25]
+
+
+def test_a_client_from_before_the_reactor_ran_belongs_to_the_process_that_connects(monkeypatch: Any) -> None:
+    """twistd reads a .tac file, and then forks to become a daemon."""
+    server, pid = Server(), os.getpid()
+    monkeypatch.setattr(os, "getpid", lambda: pid + 1)
+    server.client.call(Bank.balance, "ann")
+    server.accept()
+    assert len(server.requests()) == 1
+    monkeypatch.setattr(os, "getpid", lambda: pid + 2)
+    with pytest.raises(RuntimeError, match="forked"):
+        server.client.call(Bank.balance, "ann")
 
 
 def test_many_calls_of_one_turn_are_sent_in_groups() -> None:

@@ -52,6 +52,9 @@ class DeferredClient(Generic[M]):
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
         self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=(user, password))
+        if not getattr(reactor, "running", True):
+            # twistd reads a .tac file, and then forks to become a daemon.
+            self._driver.pid = None
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
         """

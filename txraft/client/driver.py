@@ -69,6 +69,7 @@ class Driver:
     :param machine: the class of the state machine.
     :param connect: begins to connect a link to a host and port. Sets `Link.abort`.
     :param rng: spreads the clients over servers and time. Simulated clients pass one with a seed.
+    :ivar pid: the process that may use this client. None: the first one that connects.
     """
 
     def __init__(
@@ -86,8 +87,8 @@ class Driver:
         self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login)
         self.seconds = seconds
         self.link: Link | None = None
+        self.pid: int | None = os.getpid()
         self._machine = machine
-        self._pid = os.getpid()
         self._call_later = call_later
         self._call_soon = call_soon
         self._connect = connect
@@ -109,7 +110,7 @@ class Driver:
         :raises TypeError: the machine has no such command or query, or the arguments are wrong.
         :raises RuntimeError: this process is a fork of the one that made the client.
         """
-        if self._pid != os.getpid():
+        if self.pid not in (os.getpid(), None):
             # Both would use one event loop, one connection and one session.
             raise RuntimeError(FORKED)
         if getattr(self._machine, getattr(method, "__name__", ""), None) is not method:
@@ -158,6 +159,7 @@ class Driver:
             link, self.link = self.link, None
             link.abort()
         if ready.connect is not None:
+            self.pid = self.pid or os.getpid()
             self.link = Link(self)
             self._connect(self.link, *ready.connect)
         if ready.data and self.link is not None:
@@ -182,7 +184,7 @@ class Driver:
 
     def close(self, why: str = "the client was closed") -> None:
         """End the connection and all calls. Their outcome is an error that says `why`."""
-        if self._pid != os.getpid():
+        if self.pid not in (os.getpid(), None):
             return
         self.protocol.close(self.seconds(), why)
         for timer in (self._timer, self._soon):
