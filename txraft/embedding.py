@@ -82,6 +82,8 @@ class RaftService(Service):
     ) -> None:
         if machine is None and not isinstance(path, str | os.PathLike):
             path, machine = None, path
+        if machine is None or isinstance(path, type):
+            raise TypeError("pass the machine's class, after the file if there is one: ('raft.conf', Bank)")
         # The program may change its directory before the start.
         self._path = None if path is None else os.path.abspath(cast(Path, path))
         self._overrides = embedded.as_overrides(settings)

@@ -191,6 +191,12 @@ def test_a_parameter_may_have_any_name() -> None:
     serve("raft.conf", Library).call(Library.find, query="x", method="y").close()
 
 
+@pytest.mark.parametrize("arguments", [(), ("raft.conf",), ("bank:Bank",), (Bank, "raft.conf")])
+def test_a_server_needs_its_class_after_its_file(arguments: Any) -> None:
+    with pytest.raises(TypeError, match="pass the machine's class, after the file"):
+        serve(*arguments)
+
+
 def test_wrong_calls_are_refused_at_once() -> None:
     client = DeferredClient(MemoryReactorClock(), Bank, "127.0.0.1:5")
     call: Any = client.call
