@@ -26,7 +26,7 @@ from zope.interface import implementer
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.node.memory import check_memory
+from txraft.node.memory import recent_memory_reasons
 from txraft.node.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.open_files import LimitedFactory, Peers
 from txraft.supervision import notify
@@ -284,7 +284,7 @@ class DeathWatch(Service):
     def __init__(self, node: RaftNode, data_dir: str) -> None:
         self._node = node
         self._data_dir = data_dir
-        node.checks.append(check_memory)
+        node.checks.append(recent_memory_reasons)
 
     def startService(self) -> None:
         """Watch the replay of the log, and log where the last one has ended."""

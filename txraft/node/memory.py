@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import resource
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from txraft.node.reason import Reason
 
 WARNING_PERCENT = 80
+
+LOOK_S = 2
+"""The memory is looked at this often. That reads several files, and the monitor asks many times a second."""
 
 _SIZE, _RESIDENT, _DATA = 0, 1, 5  # Columns of /proc/self/statm.
 
@@ -26,9 +31,19 @@ def peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+def recent_memory_reasons() -> list[Reason]:
+    """Return `check_memory` of the last `LOOK_S` seconds. See `RaftNode.checks`."""
+    return _checked_in(time.monotonic() // LOOK_S)
+
+
+@functools.lru_cache(maxsize=1)
+def _checked_in(period: float) -> list[Reason]:
+    return check_memory()
+
+
 def check_memory(root: Path = Path("/")) -> list[Reason]:
     """
-    Return a reason if this process is near one of its memory limits. See `RaftNode.checks`. Only Linux tells.
+    Return a reason if this process is near one of its memory limits. Only Linux tells.
 
     :param root: where `proc` and `sys` are.
     """
