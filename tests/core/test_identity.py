@@ -10,6 +10,8 @@ from core_text import SETTINGS, make_log, membership, tick
 
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change, ChangeRefused, abandoned, first_membership, identified, joint, settled
+from txraft.core.errors import InvariantBroken
+from txraft.core.invariants import check_sent
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import (
@@ -251,3 +253,17 @@ def test_an_empty_server_votes_only_if_it_is_asked_by_its_data_directory(asked, 
     raft = Raft("1", SETTINGS, random.Random(1), HardState(), make_log(""), incarnation=7)
     raft.step("2", RequestVote(2, 1, 1, voter_incarnation=asked))
     assert raft.voted_for == ("2" if granted else None)
+
+
+@pytest.mark.parametrize("has_lost_log", [False, True])
+def test_a_vote_is_repeated_after_a_restart_unless_the_whole_log_may_be_lost(has_lost_log):
+    """E19, M21: the candidate has missed the first answer. The vote stays on disk in both cases."""
+    raft = Raft("1", SETTINGS, random.Random(1), HardState(2, "2"), make_log(""), incarnation=7)
+    raft.may_have_lost_log = has_lost_log
+    raft.step("2", RequestVote(2, 1, 1, voter_incarnation=7))
+    [(_, answer)] = raft.ready().messages
+    assert (answer.granted, raft.voted_for) == (not has_lost_log, "2")
+    check_sent(raft, "2", answer)
+    if not has_lost_log:
+        with pytest.raises(InvariantBroken, match="a granted vote is refused later"):
+            check_sent(raft, "2", RequestVoteResponse(2, False, Refusal(RefusalReason.NO_VOTE)))

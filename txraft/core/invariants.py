@@ -272,7 +272,9 @@ def check_sent(raft: Raft, receiver: str, message: Message) -> None:
         require(has_vote or not message.granted, "a vote that is not durable is given", *facts)
         # If another server won this term, it may have sent us entries that the receiver lacks.
         is_denied = has_vote and not message.granted and raft.log.last_term < message.term == raft.term
-        require(not is_denied, "a granted vote is refused later", *facts)
+        # A server that may have lost its whole log gives no vote, not even the same one again. Pitfalls M21.
+        has_lost_log = raft.may_have_lost_log and raft.log.last_index == 0
+        require(not is_denied or has_lost_log, "a granted vote is refused later", *facts)
     if isinstance(message, RequestVote):
         require(durable.voted_for == raft.server_id, "a candidate requests votes before its own is durable", *facts)
     if isinstance(message, AppendEntriesResponse) and not message.match_index <= raft.log.durable_index:
