@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import pytest
+from twisted.internet.defer import CancelledError
 
 from txraft.core.errors import InvariantBroken
 from txraft.errors import ChildFailed
@@ -212,6 +213,20 @@ def test_a_child_does_its_job_or_crashes():
     cluster.run(0.5)
     assert len(ends) == 30
     assert {"done", ChildFailed} == set(ends)
+
+
+def test_a_child_that_has_ended_during_a_pause_can_be_cancelled():
+    """A server that is told to stop during a pause cancels its child before it hears of the end."""
+    cluster, server_id = working()
+    ends = []
+    done = FakeForker(cluster.servers[server_id], random.Random(0)).run(lambda alive: alive())
+    done.addErrback(lambda failure: ends.append(failure.type))
+    cluster.pause(server_id)
+    cluster.run(1)
+    cluster.resume(server_id)
+    done.cancel()
+    cluster.run(1)
+    assert ends == [CancelledError]
 
 
 def test_only_one_write_is_garbled():

@@ -30,16 +30,16 @@ class FakeForker:
         """See `IForker`."""
         server = self._server
         assert server.clock is not None, server.server_id
-        done: Deferred[bytes | None] = Deferred(lambda _: told.cancel())
+        done: Deferred[bytes | None] = Deferred(lambda _: told.cancel() if told.active() else None)
         outcome = self._outcome_of(job)
         failure = outcome if isinstance(outcome, ChildFailed) else None
         seconds = server.seconds_for_snapshot()
         if seconds > HANG_S:
             failure, seconds = failure or ChildFailed("it was silent and was killed"), 0.0
         if failure is None:
-            told = server.clock.callLater(seconds, done.callback, outcome)
+            told = server.clock.callLater(seconds, _tell, done, outcome)
         else:
-            told = server.clock.callLater(seconds + self._rng.uniform(0, HANG_S), done.errback, failure)
+            told = server.clock.callLater(seconds + self._rng.uniform(0, HANG_S), _tell, done, failure)
         return done
 
     def _outcome_of(self, job: Job) -> ChildFailed | bytes | None:
@@ -54,3 +54,13 @@ class FakeForker:
             return ChildFailed(f"{type(error).__name__}: {error}", raised=type(error).__name__)
         finally:
             server.chunk_seconds = seconds
+
+
+def _tell(done: Deferred[bytes | None], outcome: ChildFailed | bytes | None) -> None:
+    """Report the end of a child, unless it was cancelled. A timer that waits for the end of a pause still runs then."""
+    if done.called:
+        return
+    if isinstance(outcome, ChildFailed):
+        done.errback(outcome)
+    else:
+        done.callback(outcome)
