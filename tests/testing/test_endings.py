@@ -82,6 +82,17 @@ def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room(
     assert not leader.snapshots.taker.is_pausing(is_urgent=True)
 
 
+def test_a_comparison_waits_for_the_snapshot_of_a_leader_at_its_log_limit() -> None:
+    """A few entries fill a tiny log. Until its snapshot is done, the leader refuses a comparison like any command."""
+    simulation = Simulation(Options(0, "full-logs", size=3, ending="agreement", timing=1, limits=0), [])
+    cluster = simulation.cluster
+    cluster.start()
+    leader = cluster.elect()
+    assert cluster.run_until(lambda: leader.snapshots.limit.is_reached)
+    simulation._endings._require_equal_replicas()
+    assert cluster.elect().replicas.status().result == "equal"
+
+
 def wait_for_a_slow_leader(deadlines: float, majority: tuple[str, ...] = ("s2", "s3")) -> None:
     """
     s2 and s3 are healthy, but s2 follows s1, which has a slow disk.

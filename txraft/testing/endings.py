@@ -13,7 +13,7 @@ from txraft.core.errors import InvariantBroken
 from txraft.core.invariants import require
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.errors import CheckRefused
+from txraft.errors import CheckRefused, Overloaded
 from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
 from txraft.node.comparison_status import EQUAL
@@ -158,6 +158,9 @@ class Endings:
             require(self._cluster.run_until(lambda: bool(outcomes), 2 * PATIENCE_S), "a comparison did not end")
             if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
                 return
+            if isinstance(outcomes[0], Failure) and outcomes[0].check(Overloaded):
+                # An automatic comparison can fill a tiny log. A refusal takes no time, but the snapshot does.
+                self._require_room()
         require(False, "the replicas were not found equal", outcomes[0])
 
     def _require_stable_leader(self) -> None:
