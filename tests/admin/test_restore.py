@@ -398,6 +398,7 @@ def test_without_raft_conf_the_new_server_has_the_state_machine_of_the_backup(tm
     store.close()
 
 
+@pytest.mark.long
 def test_every_damaged_or_truncated_backup_is_refused_with_the_offset(conf, tmp_path, capsys):
     """S11."""
     data, _ = encoded(SAVED, CHUNKS)

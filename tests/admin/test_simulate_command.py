@@ -120,6 +120,7 @@ def test_the_examples_test_passes():
     assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
+@pytest.mark.long
 def test_several_processes_give_the_same_totals_as_one(two_seeds, tmp_path):
     assert main(["simulate", "--seeds", "2", "--jobs", "2", "--ledger", str(tmp_path / "ledger")]) == 0
     totals = []

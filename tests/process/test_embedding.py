@@ -408,6 +408,7 @@ def test_the_short_programs_pay(tmp_path: pathlib.Path) -> None:
         assert (ended.returncode, ended.stdout) == (0, balance), ended.stderr
 
 
+@pytest.mark.long
 def test_the_tools_work_with_a_server_that_has_no_file(shell: Shell, tmp_path: pathlib.Path) -> None:
     prepare(tmp_path)
     ports = "rpc_port={}, client_port={}, http_server_port=None, ".format(*free_ports(2))

@@ -274,6 +274,7 @@ def test_3000_slow_handshakes_on_each_port_delay_no_write(
         assert were_pending
 
 
+@pytest.mark.long
 def test_raftctl_finds_the_certificate(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     made = start(tmp_path, stack)
     context = make_context(made.alice)
@@ -297,6 +298,7 @@ def test_raftctl_finds_the_certificate(tmp_path: pathlib.Path, stack: contextlib
     assert "nowhere/client.pem can't be read: No such file or directory" in missing.stderr
 
 
+@pytest.mark.long
 def test_a_removed_server_cannot_operate_the_cluster(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     made = start(tmp_path, stack)
     client_port, rpc_port, http_port = free_ports(3)
@@ -322,6 +324,7 @@ def test_a_removed_server_cannot_operate_the_cluster(tmp_path: pathlib.Path, sta
     assert refusal in raftctl("snapshot", *there)[1]
 
 
+@pytest.mark.long
 def test_raftctl_reaches_servers_that_do_not_encrypt_yet(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     [http_port, client_port, rpc_port] = free_ports(3)
     write_certificates(str(tmp_path / "certs"), [f"127.0.0.1:{rpc_port}"])

@@ -225,6 +225,7 @@ def reconnect(follower: Server, leader: Server, mark: str) -> None:
     wait_until(lambda: follower.has_on_disk(mark.encode()), "the follower gets entries again")
 
 
+@pytest.mark.long
 def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     """After each step, the servers can make new links, and no write has failed."""
     servers = running(tmp_path, stack, with_tls=True)

@@ -154,6 +154,7 @@ def test_a_dry_run_names_unreachable_servers_and_changes_nothing(cluster: Cluste
     assert (cluster.voters(a), cluster.status(a)["last_index"]) == (ids(a), before)
 
 
+@pytest.mark.long
 def test_a_failed_change_is_exit_status_1_and_changes_nothing(cluster: Cluster, tmp_path: pathlib.Path) -> None:
     a = cluster.start(is_first=True, timings=())
     wait_until(lambda: a.is_leader, "the first server leads")
