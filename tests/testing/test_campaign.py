@@ -11,7 +11,7 @@ from txraft.testing.coverage import missing
 from txraft.testing.profiles import PROFILES
 from txraft.testing.simulation import Options
 
-SEEDS = dict.fromkeys(PROFILES, 50) | {"calm": 10, "laggards": 20}
+SEEDS = dict.fromkeys(PROFILES, 60) | {"calm": 15, "laggards": 30}
 """By profile. A seed of the slow ones takes two to four times as long."""
 
 pytestmark = pytest.mark.long
