@@ -235,7 +235,7 @@ def decode(data: bytes) -> Entry | None:
     """Return an entry of the kind CHECK, or None if it is damaged. All servers ignore such an entry alike."""
     try:
         entry: Entry = _entries.decode(data)
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError, msgspec.DecodeError):
         return None
     return entry
 
@@ -297,7 +297,11 @@ class ComparisonTable:
         """
         start = at + len(LETTER) + _LENGTH_BYTES
         stop = start + int.from_bytes(chunk[at + len(LETTER) : start])
-        self.is_stale, self._findings = _records.decode(chunk[start:stop])
+        try:
+            self.is_stale, self._findings = _records.decode(chunk[start:stop])
+        except msgspec.DecodeError as error:
+            # Before msgspec 0.21, this is no `ValueError`.
+            raise ValueError(str(error)) from None
         return stop
 
     def become(self, other: ComparisonTable) -> None:

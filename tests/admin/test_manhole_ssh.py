@@ -311,7 +311,7 @@ class TestConnections:
         user.conn.channels = dict.fromkeys(range(MAX_SESSIONS))
         with pytest.raises(ConchError, match="too many sessions"):
             user.lookupChannel(b"session", 1, 1, b"")
-        assert user.lookupSubsystem(b"sftp", b"") is None
+        assert user.lookupSubsystem(b"sftp", b"") in (None, False), "which one depends on the version of Twisted"
 
 
 @implementer(IStreamServerEndpoint)

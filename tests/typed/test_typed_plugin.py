@@ -72,7 +72,7 @@ class Everything(Machine):
         shape: Circle | Square,
         words: dict[Annotated[str, msgspec.Meta(min_length=2, max_length=3)], set[Level]],
         when: tuple[datetime.datetime, datetime.date, datetime.time, datetime.timedelta],
-        what: Literal["a", 5],
+        what: Literal["a", "b"],
         *,
         price: decimal.Decimal,
         key: uuid.UUID,
