@@ -153,6 +153,8 @@ def start_all(servers: list[Server], stack: contextlib.ExitStack) -> tuple[Serve
     for server in servers:
         server.start(stack)
     leader = leader_of(servers)
+    # A majority bootstraps and elects. Until another server has the first entry, it is no member, and refuses requests.
+    wait_until(lambda: all(ask(server.client_port, "get x").startswith("OK") for server in servers), "all are members")
     return leader, [server for server in servers if server is not leader]
 
 
