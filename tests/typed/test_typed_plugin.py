@@ -58,6 +58,11 @@ class Square(msgspec.Struct, tag=True):
     side: float
 
 
+# Earlier versions of msgspec can't inspect a literal of mixed types.
+MSGSPEC = tuple(map(int, msgspec.__version__.split(".")[:2]))
+Choice = Literal["a", 5] if MSGSPEC >= (0, 23) else Literal["a", "b"]
+
+
 class Everything(Machine):
     """Takes values of all types."""
 
@@ -72,7 +77,7 @@ class Everything(Machine):
         shape: Circle | Square,
         words: dict[Annotated[str, msgspec.Meta(min_length=2, max_length=3)], set[Level]],
         when: tuple[datetime.datetime, datetime.date, datetime.time, datetime.timedelta],
-        what: Literal["a", "b"],
+        what: Choice,
         *,
         price: decimal.Decimal,
         key: uuid.UUID,
