@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 
 from txraft import Machine, command
-from txraft.kv.machine import KeyValueMachine, pack_set
+from txraft.kv.store.machine import KeyValueMachine, pack_set
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -8,9 +8,9 @@ import sys
 import time
 from types import GeneratorType
 
-from txraft.kv.commands import COMMANDS, Kind
-from txraft.kv.connection import Limits
-from txraft.kv.machine import KeyValueMachine
+from txraft.kv.server.connection import Limits
+from txraft.kv.store.commands import COMMANDS, Kind
+from txraft.kv.store.machine import KeyValueMachine
 
 LIMITS = Limits(1 << 14, 1 << 19)
 QUICK = """

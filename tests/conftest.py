@@ -12,9 +12,10 @@ from typing import Any
 
 import hypothesis
 import pytest
-from processes import ROOT
-from readme import Shell, make_shell
 from twisted.logger import LogEvent, globalLogPublisher
+
+from tests.support.processes import ROOT
+from tests.support.readme import Shell, make_shell
 
 LEFT_OUT = pytest.StashKey[int]()
 

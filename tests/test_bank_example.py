@@ -7,10 +7,10 @@ import sys
 from typing import Any
 
 import pytest
-from processes import ROOT
 
+from tests.support.processes import ROOT
 from txraft.config.plugins import find_state_machine
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import decode_outcome, encode_call
 
 

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.base import ReactorBase
 from twisted.internet.selectreactor import SelectReactor
 
-from txraft.clock import use_monotonic_clock
+from txraft.util.clock import use_monotonic_clock
 
 
 def test_timers_fire_on_time_although_the_time_of_day_is_set_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import tempfile
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.config import parse, problems_of
 from txraft.config.keys import KEYS, Config, cluster_id_of
 from txraft.config.reading import load_config, parse_config
 from txraft.config.reference import render_reference
@@ -16,17 +17,6 @@ from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 
 ROOT = pathlib.Path(__file__).parents[1]
-
-
-def parse(text: str, *overrides: str) -> Config:
-    return parse_config(text, "/etc/raft/raft.conf", overrides)
-
-
-def problems_of(text: str, *overrides: str) -> list[str]:
-    with pytest.raises(ExceptionGroup) as caught:
-        parse(text, *overrides)
-    assert all(isinstance(error, ConfigError) for error in caught.value.exceptions)
-    return [str(error).removeprefix("/etc/raft/") for error in caught.value.exceptions]
 
 
 class SyntaxTests(SynchronousTestCase):

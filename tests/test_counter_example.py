@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from processes import ROOT
 from twisted.internet.testing import StringTransport
 
-from txraft.testing.cluster import Cluster
+from tests.support.processes import ROOT
+from txraft.testing.world.cluster import Cluster
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txraft.config.plugins import command_from_text, find_state_machine, id_of, installed_state_machines
 from txraft.errors import CommandRefused, ConfigError
-from txraft.kv.machine import KeyValueMachine, Query
+from txraft.kv.store.machine import KeyValueMachine, Query
 
 PLUGIN = """
 from zope.interface import implementer

@@ -19,7 +19,7 @@ from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
 from txraft.node.settings import NodeSettings
-from txraft.server import FrontEnd, unchanged
+from txraft.server.service import FrontEnd, unchanged
 
 
 @implementer(IListeningPort)

@@ -11,13 +11,13 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger, LogPublisher, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft import signals
 from txraft.admin.http.gate import Gate
 from txraft.config.keys import Config
 from txraft.config.reading import parse_config
 from txraft.errors import ConfigError
-from txraft.signals import LogFile, Reload, open_log
-from txraft.tap import reload_effects
+from txraft.server import signals
+from txraft.server.signals import LogFile, Reload, open_log
+from txraft.server.tap import reload_effects
 
 
 def config(*lines: str) -> Config:

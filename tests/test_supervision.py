@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from txraft.server import ServerService
-from txraft.supervision import remove_stale_pid_file
-from txraft.testing.cluster import Cluster
+from txraft.server.service import ServerService
+from txraft.server.supervision import remove_stale_pid_file
+from txraft.testing.world.cluster import Cluster
 
 
 def stopped_leader(down):

@@ -15,13 +15,13 @@ import urllib.request
 from collections.abc import Iterator
 
 import pytest
-from processes import RAFTCTL, ROOT, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from twisted.application.service import IService
 from twisted.internet import reactor
 from twisted.python import usage
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.tap import Options, makeService
+from tests.support.processes import RAFTCTL, ROOT, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from txraft.server.tap import Options, makeService
 
 
 class OptionsTests(SynchronousTestCase):
@@ -289,7 +289,7 @@ from twisted.internet.protocol import Factory, Protocol
 from zope.interface import implementer
 
 from txraft.interfaces import IStateMachinePlugin
-from txraft.kv.machine import KeyValueMachine
+from txraft.kv.store.machine import KeyValueMachine
 
 @implementer(IStateMachinePlugin)
 class Plugin:

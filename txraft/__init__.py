@@ -1,10 +1,13 @@
 """Raft consensus as a Twisted service, with state machines that you write."""
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
 
+from txraft.compat.moved import Finder
+
 if TYPE_CHECKING:
-    from txraft.embedding import RaftService, serve
+    from txraft.server.embedding import RaftService, serve
     from txraft.typed.machine import Machine, command, query
 
 __version__ = "0.3.0"
@@ -12,12 +15,14 @@ __all__ = ["Machine", "RaftService", "__version__", "command", "query", "serve"]
 
 _MODULES = {
     "Machine": "txraft.typed.machine",
-    "RaftService": "txraft.embedding",
+    "RaftService": "txraft.server.embedding",
     "command": "txraft.typed.machine",
     "query": "txraft.typed.machine",
-    "serve": "txraft.embedding",
+    "serve": "txraft.server.embedding",
 }
 """The modules of the public names. They are imported when they are needed, because every twistd command imports us."""
+
+sys.meta_path.append(Finder())
 
 
 def __getattr__(name: str) -> object:

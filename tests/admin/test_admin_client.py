@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from admin_stub import Reply, SimulatedServers, StubServers, refusal
 from treq.client import HTTPClient
 from twisted.internet.address import HostnameAddress
 from twisted.internet.defer import CancelledError, Deferred, fail
@@ -14,11 +13,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
+from tests.support.admin_stub import Reply, SimulatedServers, StubServers, refusal
 from txraft.admin.cli import tables
 from txraft.admin.client import TIMED_OUT, AdminClient, Asker, ErrorResponse
 from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, OutcomeUnknown, UserRefused
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 A, B, C = "a:29998", "b:29998", "c:29998"
 DONE: Reply = (200, {"leader_id": "b:29922", "members": []})

@@ -13,10 +13,6 @@ from typing import Any
 
 import attrs
 import pytest
-from snapshot_cases import CHUNKS, encoded, meta
-from test_raftctl import Terminal
-from test_reconfiguration import outcome
-from test_snapshot_command import SimulatedTestCase
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionLost
 from twisted.internet.task import Clock
@@ -24,12 +20,15 @@ from twisted.python.failure import Failure
 from twisted.web.client import ResponseDone, ResponseFailed
 from twisted.web.http_headers import Headers
 
+from tests.support.changes import outcome
+from tests.support.raftctl import SimulatedTestCase, Terminal
+from tests.support.snapshot_cases import CHUNKS, encoded, meta
 from txraft.admin.cli import backup, raftctl
 from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.screen import Screen
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
-from txraft.testing.disk import FakeDisk, Halted
+from txraft.testing.world.disk import FakeDisk, Halted
 
 FILE = "/backups/monday"
 SAVED = meta(70, 3)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 
 import pytest
-from http_support import Admin, Exchange, follower_of, started
-from test_reconfiguration import outcome
 from twisted.internet.error import ConnectionDone
 from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
+from tests.support.changes import outcome
+from tests.support.http import Admin, Exchange, follower_of, started
 from txraft.admin.http.service import PIECE_BYTES, STALL_S
 from txraft.node.snapshots import APPLIED_WITHIN_S
 from txraft.storage.snapshot_file import Decoder
@@ -69,7 +69,7 @@ def test_the_leader_sends_all_acknowledged_writes():
 def test_a_snapshot_that_began_before_the_request_is_not_enough(monkeypatch):
     """S08. A snapshot lacks the writes that are acknowledged while it is being written."""
     # If the child died, the next attempt would begin later, and would have the write.
-    monkeypatch.setattr("txraft.testing.forker.DEATHS", 0)
+    monkeypatch.setattr("txraft.testing.world.forker.DEATHS", 0)
     cluster, leader = written()
     node = leader.operations.node
     early, acknowledged = [], []

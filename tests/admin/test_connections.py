@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from http_support import Admin
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionAborted
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
+from tests.support.http import Admin
 from txraft.admin.connections import Connections
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 class Port:

@@ -15,9 +15,9 @@ import textwrap
 
 import pytest
 import redis
-from processes import RAFTCTL, ROOT, ask, free_base_port, leads, run, started, terminate, wait_until
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.processes import RAFTCTL, ROOT, ask, free_base_port, leads, run, started, terminate, wait_until
 from txraft.admin.cli.dev import config_text, find_checked, plan_servers, write_configurations
 from txraft.admin.cli.raftctl import main
 from txraft.config.reading import parse_config

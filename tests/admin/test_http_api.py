@@ -7,11 +7,11 @@ import pathlib
 import re
 
 import pytest
-from http_support import Admin, follower_of, started
 from twisted.internet.error import ConnectionDone
 from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
+from tests.support.http import Admin, follower_of, started
 from txraft.admin.http.api import ROUTES, document
 from txraft.admin.http.schema import problem_with
 from txraft.admin.http.service import all_endpoints

@@ -6,10 +6,10 @@ import json
 from typing import Any
 
 import pytest
-from http_support import CHANGES, ORIGINAL_CHANGES, started
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support.http import CHANGES, ORIGINAL_CHANGES, started
 from txraft.admin.http.api import ROUTES, SCHEMAS
 from txraft.admin.http.endpoints import MAX_BODY_BYTES
 from txraft.admin.http.schema import problem_with

@@ -8,20 +8,20 @@ import subprocess
 from typing import Any
 
 import pytest
-from http_support import Admin, started
-from memory_links import log_lines
 from OpenSSL import crypto
-from readme import command
-from test_config import parse
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
+from tests.support.config import parse
+from tests.support.http import Admin, started
+from tests.support.memory_links import log_lines
+from tests.support.readme import command
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.http.api import LOG_PAGE, ROUTES
 from txraft.admin.http.gate import read_token
 from txraft.admin.http.service import all_endpoints
-from txraft.tap import make_http
+from txraft.server.tap import make_http
 
 TOKEN, MONITOR = b"0123456789abcdef-operator", b"0123456789abcdef-monitor"
 OPERATOR_BEARER, MONITOR_BEARER = (f"Bearer {token.decode()}" for token in (TOKEN, MONITOR))

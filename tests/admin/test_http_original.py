@@ -8,8 +8,8 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 import pytest
-from http_support import ORIGINAL_CHANGES, Admin, follower_of, started
 
+from tests.support.http import ORIGINAL_CHANGES, Admin, follower_of, started
 from txraft.admin.http.page import PATHS
 from txraft.errors import CommandRefused
 

@@ -7,17 +7,17 @@ import os
 import pathlib
 
 import pytest
-from http_support import CHANGES, ORIGINAL_CHANGES, Admin, started
-from memory_links import log_lines
-from test_config import parse
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
+from tests.support.config import parse
+from tests.support.http import CHANGES, ORIGINAL_CHANGES, Admin, started
+from tests.support.memory_links import log_lines
 from txraft.admin.http.endpoints import MAX_BODY_BYTES, MAX_DISCARDED_BYTES, SECURITY_HEADERS
 from txraft.admin.http.gate import read_token
 from txraft.admin.http.service import all_endpoints
 from txraft.errors import ConfigError
-from txraft.tap import make_http
+from txraft.server.tap import make_http
 
 TOKEN = b"0123456789abcdef-secret"
 JSON = "application/json"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from http_support import Admin
 from twisted.internet.defer import execute
 
+from tests.support.http import Admin
 from txraft.admin.cli.raftctl import main
 from txraft.node.logins import Logins
-from txraft.passwords import PasswordHash
-from txraft.testing.cluster import Cluster
+from txraft.sessions.passwords import PasswordHash
+from txraft.testing.world.cluster import Cluster
 
 HASH, OTHER = (str(PasswordHash.of(password, cost=2)) for password in (b"correct horse", b"staple"))
 ALICE = {"name": "alice", "has_password": True, "may_write": True, "prefix": ""}

@@ -6,14 +6,14 @@ import pathlib
 import socket
 
 import pytest
-from processes import free_base_port
 from twisted.internet import reactor
 
+from tests.support.processes import free_base_port
 from txraft.admin.cli import dev
 from txraft.admin.cli.connection import target_of
 from txraft.admin.cli.raftctl import main, parse
 from txraft.config.plugins import find_state_machine
-from txraft.tap import make_plan, make_server
+from txraft.server.tap import make_plan, make_server
 
 
 @pytest.fixture(autouse=True)

@@ -9,11 +9,11 @@ import subprocess
 import sys
 
 import pytest
-from manhole_support import PASSWORD, USER, log_texts, password_file
-from processes import environment
 from twisted.internet.defer import Deferred, execute
 from twisted.internet.task import Clock
 
+from tests.support.manhole import PASSWORD, USER, log_texts, password_file
+from tests.support.processes import environment
 from txraft.admin.manhole.passwords import (
     FREE_FAILURES,
     MAX_NAMES,
@@ -25,7 +25,7 @@ from txraft.admin.manhole.passwords import (
     write_password,
 )
 from txraft.errors import ConfigError
-from txraft.passwords import PasswordHash
+from txraft.sessions.passwords import PasswordHash
 
 CHEAP = str(PasswordHash.of(b"x", cost=2))
 

@@ -6,10 +6,10 @@ import random
 import re
 
 import pytest
-from manhole_support import PASSWORD, USER, Telnet, leading, log_texts, password_file, seen
 from twisted.conch.telnet import DO, DONT, ECHO, IAC, NAWS, SB, SE, SGA, WILL
 from twisted.internet.defer import Deferred
 
+from tests.support.manhole import PASSWORD, USER, Telnet, leading, log_texts, password_file, seen
 from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, MAX_RUNNING
 from txraft.admin.manhole.passwords import Gatekeeper
 from txraft.admin.manhole.python_mode import PythonTerminal, without_strings

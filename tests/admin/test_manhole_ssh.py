@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from manhole_support import leading, log_texts, password_file, same_text
 from twisted.conch.error import ConchError, ValidPublicKey
 from twisted.conch.ssh.keys import Key
 from twisted.conch.ssh.session import SSHSession
@@ -23,6 +22,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from tests.support.manhole import leading, log_texts, password_file, same_text
 from txraft.admin.manhole.commands import Commands, User
 from txraft.admin.manhole.service import Manhole
 from txraft.admin.manhole.ssh import (

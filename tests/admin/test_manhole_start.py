@@ -11,17 +11,17 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from manhole_support import leading, password_file
-from processes import ROOT, environment
-from test_config import parse, problems_of
 from twisted.internet.task import Clock
 
+from tests.support.config import parse, problems_of
+from tests.support.manhole import leading, password_file
+from tests.support.processes import ROOT, environment
 from txraft.admin.manhole.commands import Commands, User
 from txraft.admin.manhole.python_mode import PythonTerminal
 from txraft.admin.manhole.terminal import AdminTerminal
 from txraft.admin.operations import Operations
 from txraft.config.keys import KEYS
-from txraft.tap import Options, make_manholes
+from txraft.server.tap import Options, make_manholes
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f alice\n"
 
@@ -139,7 +139,7 @@ def test_ssh_needs_its_extra_and_telnet_does_not(tmp_path):
     )
     without = (
         "import sys; sys.modules |= dict.fromkeys(['bcrypt', 'cryptography']);"
-        "from txraft.tap import Options;"
+        "from txraft.server.tap import Options;"
         "Options().parseOptions(['--config', 'raft.conf', '--check-config', *sys.argv[1:]])"
     )
 

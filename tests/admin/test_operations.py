@@ -17,7 +17,7 @@ from txraft.admin.problems import KINDS, KINDS_BY_CODE, BadRequest, Kind, as_sen
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, SnapshotRefused, Stopped
 from txraft.interfaces import REFUSED
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def operations(cluster: Cluster, node: RaftNode, reachable: tuple[str, ...] = ()) -> Operations:

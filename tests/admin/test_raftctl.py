@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import os
@@ -10,61 +9,18 @@ import sys
 import tempfile
 from typing import Any
 
-from admin_stub import Reply, StubServers, refusal
 from twisted.internet.defer import fail
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.admin.cli import connection, membership, raftctl, reconfigure, user
-from txraft.admin.cli.connection import Target, carry_out, find_target
+from tests.support.admin_stub import Reply, refusal
+from tests.support.raftctl import A, B, OperatingTestCase, Terminal, member
+from txraft.admin.cli import membership, raftctl, reconfigure, user
+from txraft.admin.cli.connection import Target, find_target
 from txraft.admin.cli.screen import ProgressLine, Screen
 from txraft.admin.client import CLOSED
 from txraft.admin.problems import NoAnswer
 from txraft.errors import ChangeRefused, ConfigError, NotLeader
-
-A, B = "a:29998", "b:29998"
-
-
-def member(server_id: str, role: str = "voter", link: str = "connected", **facts: Any) -> dict[str, Any]:
-    """Return one member, as the leader's `/v1/members` shows it."""
-    plain = {
-        "address": server_id,
-        "client_address": "",
-        "admin_address": "",
-        "match_index": 7,
-        "lag": 0,
-        "silent_s": 0.0,
-        "is_leader": False,
-        "is_silent": False,
-    }
-    return {"server_id": server_id, "role": role, "link": link, **plain, **facts}
-
-
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
-
-
-class OperatingTestCase(SynchronousTestCase):
-    def setUp(self) -> None:
-        self.servers = StubServers()
-        self.out, self.err = io.StringIO(), io.StringIO()
-
-    def end(self, work: connection.Work, is_json: bool = False) -> int:
-        """Run a command. Return the exit status."""
-        ended = carry_out(
-            work, Target((A,)), Screen(self.out, self.err, is_json), self.servers, self.servers.clock, 10.0
-        )
-        self.servers.pass_time(60)
-        return self.successResultOf(ended)
-
-    def usage(self, main: Any, *arguments: str) -> str:
-        """Return the last error line for a wrong command line."""
-        said = io.StringIO()
-        with contextlib.redirect_stderr(said):
-            error = self.assertRaises(SystemExit, main, arguments)
-        self.assertEqual(error.code, 2)
-        return said.getvalue().splitlines()[-1]
 
 
 class EndTests(OperatingTestCase):

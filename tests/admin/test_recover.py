@@ -9,26 +9,26 @@ import random
 
 import attrs
 import pytest
-from core_text import membership
-from storage_cases import Server, count_calls, entries, run, with_each_call_failing
-from test_reconfiguration import decided, outcome
 from twisted.internet.defer import fail
 from twisted.logger import formatEvent
 
+from tests.support.changes import decided, outcome
+from tests.support.core_text import membership
+from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store
+from tests.support.storage_cases import Server, count_calls, entries, run, with_each_call_failing
 from txraft.admin.cli.failing import CannotRecover
 from txraft.admin.cli.raftctl import main
 from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
-from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import StorageError
 from txraft.interfaces import Identity, Recovered, Snapshot
 from txraft.storage.writer import InlineWriter
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk, Halted
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk, Halted
 
 EPOCH = "c.0.0000000e"
 ME = Identity(EPOCH, "s1", 77)
@@ -37,8 +37,11 @@ OLD = Membership(
 )
 
 
-def configuration(index, one, term=1):
-    return run(index, [one.encode()], term=term, kind=EntryKind.CONFIGURATION)
+@pytest.fixture
+def config(tmp_path):
+    path = tmp_path / "raft.conf"
+    path.write_text(CONFIG)
+    return path
 
 
 def found(*runs, snapshot=None, identity=ME, term=3):
@@ -312,26 +315,9 @@ def test_a_recovered_server_logs_why_it_has_not_added_the_others(logged):
 # -- the command
 
 
-CONFIG = "interface=127.0.0.1\nrpc_port=29922\nservers=127.0.0.1:29922,127.0.0.1:29923\ncluster_name=blue\n"
-
-
-@pytest.fixture
-def config(tmp_path):
-    path = tmp_path / "raft.conf"
-    path.write_text(CONFIG)
-    return path
-
-
 @pytest.fixture
 def typed(monkeypatch):
     return lambda text: monkeypatch.setattr("sys.stdin", io.StringIO(text))
-
-
-def real_store(config):
-    from txraft.config.disk import make_store
-    from txraft.config.reading import load_config
-
-    return make_store(load_config(str(config), (), str), InlineWriter(), InlineWriter())
 
 
 @pytest.fixture
@@ -349,12 +335,6 @@ def data(config):
         for path in directory.rglob("*")
         if path.is_file() and path.name != "lock" and path.suffix != ".tmp"
     }
-
-
-def load_cluster_id(config):
-    from txraft.config.reading import load_config
-
-    return load_config(str(config), (), str).cluster_id
 
 
 def test_recover_shows_data_and_risks_and_asks_for_the_cluster_name(config, data, typed, capsys):

@@ -10,10 +10,10 @@ import sys
 
 import attrs
 import pytest
-from storage_cases import Server, count_calls, entries, run
-from test_recover import CONFIG, configuration, load_cluster_id, real_store
 from zope.interface import implementer
 
+from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store
+from tests.support.storage_cases import Server, count_calls, entries, run
 from txraft.admin.cli import failing
 from txraft.admin.cli.failing import CannotRecover, failing_entries, without
 from txraft.admin.cli.raftctl import main
@@ -23,9 +23,9 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
-from txraft.sessions import Opening, SessionCommand
+from txraft.sessions.table import Opening, SessionCommand
 from txraft.storage.writer import InlineWriter
-from txraft.testing.disk import Halted
+from txraft.testing.world.disk import Halted
 
 
 @implementer(IStateMachine)

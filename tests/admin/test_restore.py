@@ -8,23 +8,23 @@ import errno
 
 import attrs
 import pytest
-from snapshot_cases import CHUNKS, encoded, payloads_of
-from storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, count_calls, with_each_call_failing
-from storage_steps import BACKUP, ME, PATHS, SAVED, WHOLE, NewServer, is_as_before, judge
-from test_reconfiguration import decided, outcome
 
+from tests.support.changes import decided, outcome
+from tests.support.snapshot_cases import CHUNKS, encoded, payloads_of
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, count_calls, with_each_call_failing
+from tests.support.storage_steps import BACKUP, ME, PATHS, SAVED, WHOLE, NewServer, is_as_before, judge
 from txraft.admin.cli.backup import new_server
 from txraft.admin.cli.raftctl import main
 from txraft.core.change import Change
 from txraft.core.membership import Membership
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.interfaces import Identity
-from txraft.kv.machine import KeyValueMachine
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.storage import snapshot_file as layout
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, Restoration
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import Halted
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import Halted
 
 # -- the new data directory
 

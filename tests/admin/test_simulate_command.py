@@ -14,9 +14,9 @@ import subprocess
 import sys
 
 import pytest
-from processes import ROOT, environment
-from readme import blocks, command
 
+from tests.support.processes import ROOT, environment
+from tests.support.readme import blocks, command
 from txraft.admin.cli.raftctl import main
 from txraft.core.follower import Follower
 from txraft.testing.campaign import ledger_totals
@@ -172,7 +172,10 @@ def test_a_machine_that_cannot_be_simulated_is_refused_in_one_line(capsys):
     for arguments, said in (
         (["nothing"], "raftctl: state_machine=nothing is not installed; use "),
         (["no.such:thing"], "raftctl: state_machine=no.such:thing can't be imported: "),
-        (["broken_machines:unable"], "raftctl: state_machine: broken_machines:unable cannot be simulated, see ISim"),
+        (
+            ["tests.support.broken_machines:unable"],
+            "raftctl: state_machine: tests.support.broken_machines:unable cannot be simulated, see ISim",
+        ),
         (["kv", "--option", "kv_prot=1"], "raftctl: unknown key kv_prot"),
     ):
         assert main(["simulate", "--machine", *arguments]) == 1

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import io
 import json
 from typing import Any
 
-from admin_stub import Reply, SimulatedServers, refusal
-from test_raftctl import A, B, OperatingTestCase, member
-from twisted.trial.unittest import SynchronousTestCase
-
+from tests.support.admin_stub import Reply, refusal
+from tests.support.raftctl import A, B, OperatingTestCase, SimulatedTestCase, member
 from txraft.admin.cli import backup, raftctl
-from txraft.admin.cli.connection import Target, carry_out
-from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient, Asker
 from txraft.admin.problems import NO_LEADER
 from txraft.errors import SnapshotRefused
-from txraft.testing.cluster import Cluster
 
 TAKEN = {"last_index": 7, "bytes": 2000, "seconds": 1.5, "stall_s": 0.0042}
 
@@ -91,28 +84,6 @@ class SnapshotTests(OperatingTestCase):
 
     def test_an_invalid_server_is_refused_without_a_request(self) -> None:
         self.assertIn("'a b'", self.usage(raftctl.main, "snapshot", "a b"))
-
-
-class SimulatedTestCase(SynchronousTestCase):
-    """Three servers with some state. The client knows only one follower."""
-
-    def setUp(self) -> None:
-        self.cluster = Cluster(seed=4, size=3)
-        self.cluster.start()
-        self.servers = SimulatedServers(self.cluster)
-        self.leader = self.cluster.elect()
-        self.leader.propose_many([b"one", b"two"])
-        self.cluster.run(1)
-        leader_id = self.leader.settings.server_id
-        self.others = [server_id for server_id in ("s1", "s2", "s3") if server_id != leader_id]
-        self.client = AdminClient(Asker(self.servers, self.cluster.clock), [f"{self.others[0]}:29998"], 10.0)
-
-    def end(self, work: Any) -> tuple[int, str, str]:
-        """Run a command. Return the exit status, stdout and stderr."""
-        out, err = io.StringIO(), io.StringIO()
-        target = Target((f"{self.others[0]}:29998",))
-        ended = carry_out(work, target, Screen(out, err), self.servers, self.cluster.clock, 10.0)
-        return self.servers.result(ended), out.getvalue(), err.getvalue()
 
 
 class SimulatedSnapshotTests(SimulatedTestCase):

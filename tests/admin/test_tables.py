@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from txraft.admin.cli import tables
 from txraft.admin.operations import Operations
 from txraft.core.change import Change
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def operations(size: int = 3, passive: int = 0) -> tuple[Cluster, Operations]:

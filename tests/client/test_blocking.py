@@ -16,8 +16,8 @@ from time import monotonic
 from typing import Any
 
 import pytest
-from client_bank import Bank
 
+from tests.support.client_bank import Bank
 from txraft.client import AsyncClient
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.protocol import Ready

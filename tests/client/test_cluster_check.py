@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from client_support import Client
 
+from tests.support.clients import Client
 from txraft.client.wire import VERSION, Hello, Welcome
 
 

@@ -7,16 +7,16 @@ import os
 from typing import Any
 
 import pytest
-from client_bank import Bank
 from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
+from tests.support.client_bank import Bank
 from txraft import Machine, query
 from txraft.client import AsyncClient, DeferredClient, connect, watch
 from txraft.client.driver import GROUP_CALLS
 from txraft.client.wire import Forget, Hello, Open, Opened, Reader, Request, Result, Watch, Welcome, digest, encode
-from txraft.embedding import RaftService, serve
 from txraft.errors import Stopped, Unavailable
+from txraft.server.embedding import RaftService, serve
 from txraft.typed.calls import encode_result, signature_of
 
 

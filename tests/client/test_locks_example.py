@@ -10,14 +10,14 @@ from datetime import timedelta
 from itertools import pairwise
 
 import pytest
-from processes import DEADLINE_S, ROOT
-from real_servers import last_term_as_leader, three_servers
-from seeds import seeds
-from simulated_clients import Network
 
+from tests.support.processes import DEADLINE_S, ROOT
+from tests.support.real_servers import last_term_as_leader, three_servers
+from tests.support.seeds import seeds
+from tests.support.simulated_clients import Network
 from txraft.client import AsyncClient
 from txraft.client.driver import result_of
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 EXAMPLE = ROOT / "examples" / "locks"

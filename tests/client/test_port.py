@@ -45,10 +45,10 @@ from txraft.errors import (
     SessionExpired,
     Stopped,
 )
-from txraft.framing import Splitter, frame
+from txraft.formats.framing import Splitter, frame
 from txraft.node import Session
 from txraft.node.logins import Logins
-from txraft.sessions import SessionCommand, SessionTable
+from txraft.sessions.table import SessionCommand, SessionTable
 from txraft.typed import port
 from txraft.typed.port import HELLO_S, UNREAD_S, ClientFactory, client_service
 

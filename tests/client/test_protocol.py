@@ -7,8 +7,8 @@ import random
 from math import inf
 
 import pytest
-from client_support import Client
 
+from tests.support.clients import Client
 from txraft.client.protocol import CHECK_S, CONNECT_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
 from txraft.client.wire import (
     MAX_PENDING,

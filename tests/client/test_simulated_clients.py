@@ -5,11 +5,11 @@ from __future__ import annotations
 from math import inf
 
 import pytest
-from client_bank import Bank
-from simulated_clients import Network, Watcher
 
+from tests.support.client_bank import Bank
+from tests.support.simulated_clients import Network, Watcher
 from txraft.client.driver import result_of
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import enum
 from typing import Any
 
-import client_bank
 import pytest
-from simulated_clients import Network
 
+from tests.support import client_bank
+from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
 from txraft.client.driver import result_of
 from txraft.core.candidate import Candidate
@@ -16,7 +16,7 @@ from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.errors import UpgradePending
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from client_bank import Bank
-from simulated_clients import Network
 
+from tests.support.client_bank import Bank
+from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal
-from txraft.passwords import PasswordHash
-from txraft.testing.cluster import Cluster
+from txraft.sessions.passwords import PasswordHash
+from txraft.sessions.users import ChangeKind, User, UserChange
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.users import ChangeKind, User, UserChange
 
 SECRET = "correct horse"
 HASH = str(PasswordHash.of(SECRET.encode(), cost=2))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from core_text import change, membership, show_membership
 
+from tests.support.core_text import change, membership, show_membership
 from txraft.core.change import ChangeRefused, abandoned, first_membership, joint, newcomers, settled
 from txraft.core.membership import Membership
 

@@ -39,7 +39,7 @@ import sys
 import coverage
 
 # invariants.py only judges the rest: each of its failing branches is for a bug.
-sources = {"source": ["txraft.core"], "omit": ["*/invariants.py"]}
+sources = {"source": ["txraft.core"]}
 measured = coverage.Coverage(data_file=None, config_file=False, branch=True, **sources)
 # Imports that only a type checker carries out.
 measured.exclude("if TYPE_CHECKING:")

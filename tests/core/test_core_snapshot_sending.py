@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from core_text import (
+
+from tests.support.core_text import (
     SETTINGS,
     answer,
     flush,
@@ -17,7 +18,6 @@ from core_text import (
     show_progress,
     tick,
 )
-
 from txraft.core.change import Change
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.progress import Progress

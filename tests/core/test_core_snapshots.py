@@ -7,7 +7,8 @@ import sys
 from dataclasses import replace
 
 import pytest
-from core_text import (
+
+from tests.support.core_text import (
     SETTINGS,
     append_entries,
     flush,
@@ -19,7 +20,6 @@ from core_text import (
     show_membership,
     tick,
 )
-
 from txraft.core.errors import InvalidMessage
 from txraft.core.log import EntryKind, EntryRun, Log
 from txraft.core.messages import HardState, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow

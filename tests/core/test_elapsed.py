@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from core_text import append_entries, flush, make_server
-
+from tests.support.core_text import append_entries, flush, make_server
 from txraft.core.snapshot import SnapshotMeta
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from core_text import (
+
+from tests.support.core_text import (
     SETTINGS,
     append_entries,
     flush,
@@ -17,7 +18,6 @@ from core_text import (
     show,
     tick,
 )
-
 from txraft.core.errors import InvalidMessage, InvariantBroken
 from txraft.core.membership import NOBODY
 from txraft.core.messages import (
@@ -407,8 +407,7 @@ class TestRoles:
         """R17: such a disk is damaged."""
         import random
 
-        from core_text import make_log
-
+        from tests.support.core_text import make_log
         from txraft.core.raft import Raft
 
         with pytest.raises(InvariantBroken, match="the stored term"):

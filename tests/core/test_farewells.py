@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from core_text import (
+
+from tests.support.changes import decided
+from tests.support.core_text import (
     SETTINGS,
     answer,
     append_entries,
@@ -15,10 +17,7 @@ from core_text import (
     show_membership,
     tick,
 )
-from test_reconfiguration import decided
-
 from txraft.core.change import Change, ChangeRefused, TooEarly
-from txraft.core.invariants import SentMessages
 from txraft.core.log import LogSlice
 from txraft.core.membership import Membership
 from txraft.core.messages import (
@@ -34,7 +33,8 @@ from txraft.core.messages import (
 from txraft.core.raft import STRANGER_TIMEOUTS
 from txraft.node import RaftNode
 from txraft.node.membership import contacts
-from txraft.testing.cluster import Cluster
+from txraft.testing.checks.invariants import SentMessages
+from txraft.testing.world.cluster import Cluster
 
 QUESTION = "PreVote term=2 last_log_index=1 last_log_term=1"
 

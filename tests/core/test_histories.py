@@ -6,8 +6,8 @@ import random
 from dataclasses import replace
 
 import pytest
-from core_text import append_entries, flush, make_server
 
+from tests.support.core_text import append_entries, flush, make_server
 from txraft.core.chain import CHAIN_START, MAX_TERM_STARTS
 from txraft.core.errors import InvalidMessage, TwoHistories
 from txraft.core.histories import compare_snapshot

@@ -6,12 +6,11 @@ import dataclasses
 import random
 
 import pytest
-from core_text import SETTINGS, make_log, membership, tick
 
+from tests.support.core_text import SETTINGS, make_log, membership, tick
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change, ChangeRefused, abandoned, first_membership, identified, joint, settled
 from txraft.core.errors import InvariantBroken
-from txraft.core.invariants import check_sent
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import (
@@ -25,6 +24,7 @@ from txraft.core.messages import (
     TimeoutNow,
 )
 from txraft.core.raft import Raft
+from txraft.testing.checks.invariants import check_sent
 
 KNOWN = {"1": 11, "2": 22, "3": 33, "4": 44}
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 
-from core_text import entry_runs, make_log, show
-
+from tests.support.core_text import entry_runs, make_log, show
 from txraft.core.log import EntryKind, Log, LogSlice
 
 

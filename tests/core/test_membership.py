@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from core_text import (
+
+from tests.support.core_text import (
     SETTINGS,
     answer,
     append_entries,
@@ -18,15 +19,14 @@ from core_text import (
     show_membership,
     tick,
 )
-
 from txraft.core.change import Change, TooEarly
 from txraft.core.errors import InvalidMessage, InvariantBroken
-from txraft.core.invariants import ClusterInvariants
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import AppendEntries, AppendEntriesResponse, PreVoteResponse, RequestVoteResponse
 from txraft.core.quorum import VoteResult, committed_index, vote_result
 from txraft.node.membership import contacts_key
+from txraft.testing.checks.invariants import ClusterInvariants
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,17 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
-from core_text import append_entries, make_log, make_server, membership
 
+from tests.support.core_text import append_entries, make_log, make_server, membership
 from txraft.core.errors import InvariantBroken
-from txraft.core.invariants import ClusterInvariants, leader_violation, membership_violation, no_configurations
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
+from txraft.testing.checks.invariants import (
+    ClusterInvariants,
+    leader_violation,
+    membership_violation,
+    no_configurations,
+)
 
 
 @pytest.mark.parametrize(

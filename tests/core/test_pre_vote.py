@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from core_text import (
+from tests.support.core_text import (
     SETTINGS,
     append_entries,
     flush,
@@ -13,7 +13,6 @@ from core_text import (
     sent,
     tick,
 )
-
 from txraft.core.messages import (
     AppendEntriesResponse,
     PreVote,

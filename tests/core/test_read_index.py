@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from core_text import answer, append_entries, flush, make_leader, make_server, sent
 
+from tests.support.core_text import answer, append_entries, flush, make_leader, make_server, sent
 from txraft.core.errors import NotLeading
 from txraft.core.messages import AppendEntriesResponse
 

@@ -7,7 +7,8 @@ import random
 from dataclasses import replace
 
 import pytest
-from core_text import (
+
+from tests.support.core_text import (
     SETTINGS,
     answer,
     append_entries,
@@ -20,11 +21,10 @@ from core_text import (
     show_progress,
     tick,
 )
-
-from txraft.codec import encode_message
 from txraft.core.errors import InvalidMessage, NotLeading, TwoHistories, UncommittedFull
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.raft import RaftSettings
+from txraft.formats.codec import encode_message
 
 
 def refuse(leader, sender: str, prev: int, hint: str, match_index: int = 0) -> None:

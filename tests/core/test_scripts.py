@@ -10,7 +10,8 @@ import os
 import pathlib
 
 import pytest
-from core_script import Script
+
+from tests.support.core_script import Script
 
 SCRIPTS = sorted((pathlib.Path(__file__).parent / "scripts").glob("*.txt"))
 

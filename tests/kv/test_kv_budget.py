@@ -10,17 +10,17 @@ from hashlib import sha1
 
 import attrs
 import pytest
-from kv_support import Client, Server, resp
-from redis_replies import Reply, parse
 
-from txraft.kv import interpreter
-from txraft.kv.budget import MAX_MEMORY, MAX_WORK, Budget
-from txraft.kv.capacity import hard_limit
-from txraft.kv.connection import Limits
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import CORRUPT, Op, Query, pack_limit, pack_set, pack_transaction
-from txraft.kv.server import Bounds
-from txraft.users import User
+from tests.support.kv import Client, Server, resp
+from tests.support.redis_replies import Reply, parse
+from txraft.kv.server.connection import Limits
+from txraft.kv.server.protocol import Bounds
+from txraft.kv.store import interpreter
+from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, Budget
+from txraft.kv.store.capacity import hard_limit
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import CORRUPT, Op, Query, pack_limit, pack_set, pack_transaction
+from txraft.sessions.users import User
 
 WORK, MEMORY = b"the limit of 20000000 steps of work", b"the limit of 64 MiB of memory"
 ENDLESS = ("EVAL", "while true do end", 0)

@@ -5,15 +5,15 @@ from __future__ import annotations
 import random
 
 import pytest
-from kv_support import Server, resp
 
+from tests.support.kv import Server, resp
 from txraft.errors import ConfigError
-from txraft.kv.capacity import DEFAULT_MAX_BYTES, hard_limit
-from txraft.kv.machine import CORRUPT, KeyValueMachine, Op, pack_limit, pack_set
 from txraft.kv.options import parse_options
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.upkeep import Upkeep
-from txraft.testing.cluster import Cluster
+from txraft.kv.server.upkeep import Upkeep
+from txraft.kv.store.capacity import DEFAULT_MAX_BYTES, hard_limit
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine, Op, pack_limit, pack_set
+from txraft.testing.world.cluster import Cluster
 
 OOM = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 UPGRADE = bytes([Op.UPGRADE, 3])

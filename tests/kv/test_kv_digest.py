@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import KeyValueMachine, Op, pack_set, pack_set_expiring
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import KeyValueMachine, Op, pack_set, pack_set_expiring
 
 
 def machine_after(*commands):

@@ -6,15 +6,15 @@ import random
 from typing import Any
 
 import pytest
-from kv_support import Server, resp
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from tests.support.kv import Server, resp
 from txraft.interfaces import ITimedStateMachine
-from txraft.kv import deadlines
-from txraft.kv.deadlines import MAX_ENDED, Deadlines
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import SLICE_KEYS, KeyValueMachine, Op, Query, finish, pack_scan, pack_set
+from txraft.kv.store import deadlines
+from txraft.kv.store.deadlines import MAX_ENDED, Deadlines
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import SLICE_KEYS, KeyValueMachine, Op, Query, finish, pack_scan, pack_set
 
 NULL, ABORTED = b"$-1\r\n", b"*-1\r\n"
 START_MS = 1_700_000_000_000

@@ -7,15 +7,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from seeds import seeds
 from zope.interface import implementer
 
+from tests.support.seeds import seeds
 from txraft.interfaces import IStateMachine
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import GET_PREFIX, KeyValueMachine, Op, pack_set
 from txraft.kv.plugin import KeyValuePlugin
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import GET_PREFIX, KeyValueMachine, Op, pack_set
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 LATE_S = 0.05
 """A key may end this much late: a tick, one message, and a commit."""

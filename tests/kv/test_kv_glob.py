@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.kv.glob import glob_matcher
+from txraft.kv.store.glob import glob_matcher
 
 
 class GlobTests(SynchronousTestCase):

@@ -6,15 +6,15 @@ import random
 from types import GeneratorType
 
 import pytest
-from kv_support import Server, resp
 
+from tests.support.kv import Server, resp
 from txraft.core.log import EntryKind, EntryRun
-from txraft.kv import containers
-from txraft.kv.fields import pack_fields
-from txraft.kv.garbage import SLICE_ITEMS
-from txraft.kv.machine import KeyValueMachine, Op, Query, finish, pack_set
-from txraft.kv.server import Bounds
-from txraft.kv.values import NOT_A_FLOAT
+from txraft.kv.server.protocol import Bounds
+from txraft.kv.store import containers
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.garbage import SLICE_ITEMS
+from txraft.kv.store.machine import KeyValueMachine, Op, Query, finish, pack_set
+from txraft.kv.store.values import NOT_A_FLOAT
 from txraft.node.state import State
 
 MEMBERS = [b"%d" % number for number in range(5000)]

@@ -9,10 +9,11 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from kv_support import Client, Server, resp
-from processes import wait_until
-from redis_replies import Pair
-from test_kv_real_redis import ask, redis_server
+
+from tests.support.kv import Client, Server, resp
+from tests.support.processes import wait_until
+from tests.support.real_redis import ask, redis_server
+from tests.support.redis_replies import Pair
 
 pytestmark = [
     pytest.mark.process,

@@ -13,8 +13,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import (
+from txraft.kv.plugin import KeyValuePlugin
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import (
     CORRUPT,
     GET_PREFIX,
     SLICE_KEYS,
@@ -30,9 +31,8 @@ from txraft.kv.machine import (
     pack_set,
     pack_set_with,
 )
-from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.snapshots import SNAPSHOT_CHUNK_BYTES
-from txraft.kv.values import NOT_AN_INTEGER, TOO_LONG, WOULD_OVERFLOW, Status
+from txraft.kv.store.snapshots import SNAPSHOT_CHUNK_BYTES
+from txraft.kv.store.values import NOT_AN_INTEGER, TOO_LONG, WOULD_OVERFLOW, Status
 
 AWKWARD = [b"", b"\x00", b"\r\n", b" ", b"*1\r\n$1\r\n", bytes(range(256)), b"\xff" * 300]
 

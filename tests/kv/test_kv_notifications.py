@@ -8,16 +8,16 @@ import shutil
 import socket
 
 import pytest
-from kv_support import Server, resp
-from redis_replies import Reply, parse
-from test_kv_real_redis import redis_server
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.kv import Server, resp
+from tests.support.real_redis import redis_server
+from tests.support.redis_replies import Reply, parse
 from txraft.errors import NotLeader
-from txraft.kv.connection import Limits
-from txraft.kv.machine import KeyValueMachine, pack_set
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server import Bounds
+from txraft.kv.server.connection import Limits
+from txraft.kv.server.protocol import Bounds
+from txraft.kv.store.machine import KeyValueMachine, pack_set
 
 COMMANDS = """
 SET a 1 | SET a 1 XX GET | SET a 1 NX | SET a 1 EX 100 | SET a 2 KEEPTTL | SETNX a 1 | SETNX b 1 | SETEX a 100 1

@@ -6,10 +6,10 @@ import json
 from hashlib import sha1
 
 import pytest
-from old_scripts import RECORDED, SOURCES, TRANSACTION, machine_of_version_2, outcome, script_entry
 
-from txraft.kv.sandbox import STOPPED
-from txraft.kv.values import Refused
+from tests.support.old_scripts import RECORDED, SOURCES, TRANSACTION, machine_of_version_2, outcome, script_entry
+from txraft.kv.store.sandbox import STOPPED
+from txraft.kv.store.values import Refused
 
 SLOW = [source for source in SOURCES if source.startswith("while") and "ARGV, 0" not in source and "350" not in source]
 CASES = [pytest.param(source, marks=[pytest.mark.long] * (source in SLOW)) for source in [*SOURCES, TRANSACTION]]

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import pathlib
 import shutil
-import socket
-import subprocess
-from collections.abc import Iterator
 
 import pytest
-from kv_support import Server, resp
-from processes import free_ports, wait_until
+
+from tests.support.kv import Server, resp
+from tests.support.real_redis import MARKER, ask, redis_server
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs Debian's package redis"),
 ]
 
-MARKER = b"the-end"
 
 SCRIPTS = [
     # Lines outside of an array.
@@ -46,28 +42,6 @@ SCRIPTS = [
     b"SET n 1\r\nMGET n none\r\nEXISTS n n none\r\nDEL n n\r\n",
     b"MSET a 1 b\r\nSCAN x\r\nSCAN 0 COUNT 0\r\nSCAN 0 COUNT 10000000000\r\nKEYS\r\n",
 ]
-
-
-@contextlib.contextmanager
-def redis_server(directory: pathlib.Path) -> Iterator[int]:
-    (port,) = free_ports(1)
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(directory)]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        try:
-            wait_until(lambda: ask(port, b""), "Redis answers")
-            yield port
-        finally:
-            process.kill()
-
-
-def ask(port: int, data: bytes) -> bytes:
-    """Return all replies to `data`, with that to a last PING if the connection is still open."""
-    replies = b""
-    with contextlib.suppress(ConnectionError), socket.create_connection(("127.0.0.1", port), timeout=30) as client:
-        client.sendall(data + resp("PING", MARKER))
-        while not replies.endswith(MARKER + b"\r\n") and (received := client.recv(65536)):
-            replies += received
-    return replies
 
 
 def test_the_replies_are_those_of_redis(tmp_path: pathlib.Path) -> None:

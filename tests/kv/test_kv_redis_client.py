@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import redis
-from kv_support import LocalNode
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.error import CannotListenError
@@ -20,9 +19,10 @@ from twisted.internet.tcp import Server
 from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import TestCase
 
-from txraft.kv import service
-from txraft.kv.machine import pack_set
+from tests.support.kv import LocalNode
 from txraft.kv.plugin import KeyValuePlugin
+from txraft.kv.server import service
+from txraft.kv.store.machine import pack_set
 
 
 def free_port() -> int:

@@ -6,10 +6,10 @@ import itertools
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kv_support import MIXED, resp
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.kv.resp import BrokenStream, Request, RequestSplitter
+from tests.support.kv import MIXED, resp
+from txraft.kv.store.resp import BrokenStream, Request, RequestSplitter
 
 ARGUMENTS = st.lists(
     st.one_of(st.binary(max_size=20), st.sampled_from([b"*12", b"\r\n*1", b">99", b"get a\r\n"])),

@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from kv_support import Server
-from redis_replies import Pair
-from test_kv_real_redis import redis_server
 
-from txraft.kv import scripts
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import Op
+from tests.support.kv import Server
+from tests.support.real_redis import redis_server
+from tests.support.redis_replies import Pair
+from txraft.kv.store import scripts
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import Op
 
 TABLE = r"""
 return 1
@@ -356,7 +356,7 @@ local f = loadstring('return function(' .. ('a,'):rep(150) .. '...) end')() loca
 
 REPLICA = """
 from test_kv_scripts import HOSTILE, evaluate
-from kv_support import Server
+from tests.support.kv import Server
 server = Server()
 for source in HOSTILE.strip().split(chr(10)):
     print(source, evaluate(server, source.encode()))
@@ -369,7 +369,7 @@ def test_hostile_scripts_end_with_the_same_result_and_state_in_each_process() ->
     outputs = []
     for seed, before in (
         ("1", ""),
-        ("2", "from txraft.kv.metering import metered; [metered(b'%d' % n) for n in range(99)]\n"),
+        ("2", "from txraft.kv.store.metering import metered; [metered(b'%d' % n) for n in range(99)]\n"),
     ):
         environment = os.environ | {"PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         output = subprocess.check_output([sys.executable, "-c", before + REPLICA], env=environment)
@@ -402,8 +402,8 @@ def test_scripts_ignore_the_locale_of_the_program(tmp_path: pathlib.Path, monkey
 
 LACKS_MEMORY = """
 import pathlib, resource, sys
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import KeyValueMachine, Op
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import KeyValueMachine, Op
 machine = KeyValueMachine()
 machine.apply(1, [bytes([Op.UPGRADE, int(sys.argv[1])])], 0)
 def run(text):

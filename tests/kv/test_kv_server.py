@@ -7,7 +7,6 @@ import sys
 from itertools import pairwise
 from typing import Any
 
-from kv_support import MIXED, MIXED_REPLIES, Client, Server, resp
 from twisted.internet.defer import succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -16,11 +15,12 @@ from twisted.logger import capturedLogs, formatEvent
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.kv import MIXED, MIXED_REPLIES, Client, Server, resp
 from txraft.errors import NotLeader, Stopped
-from txraft.kv.connection import Limits
-from txraft.kv.machine import Steps
-from txraft.kv.server import UNREAD_S, WRITE_BYTES, Bounds, Searches, _memory_of
-from txraft.kv.service import KeyValueService
+from txraft.kv.server.connection import Limits
+from txraft.kv.server.protocol import UNREAD_S, WRITE_BYTES, Bounds, Searches, _memory_of
+from txraft.kv.server.service import KeyValueService
+from txraft.kv.store.machine import Steps
 
 
 class OrderTests(SynchronousTestCase):
@@ -494,7 +494,7 @@ class BoundTests(SynchronousTestCase):
         ).stdout.split()
         for module in (
             "hiredis",
-            "txraft.kv.server",
+            "txraft.kv.server.protocol",
             "txraft.kv.options",
             "twisted.internet.reactor",
         ):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 
 import pytest
-from kv_support import Client, Server
 from redis.crc import key_slot as slot_of_redis_py
 
-from txraft.kv.server_info import key_slot
+from tests.support.kv import Client, Server
+from txraft.kv.server.info import key_slot
 
 IDS = [hashlib.sha1(b"10.0.0.%d:1" % number).hexdigest().encode() for number in (2, 3)]
 OWN_ID = hashlib.sha1(b"127.0.0.1:1").hexdigest().encode()

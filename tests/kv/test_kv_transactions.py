@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 
-from kv_support import Client, Server, resp
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.kv import Client, Server, resp
 from txraft.errors import WrongVersion
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import CORRUPT, KeyValueMachine, Op, Query, pack_set, pack_set_expiring, pack_transaction
-from txraft.kv.values import MAX_WATCHED, Aborted
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine, Op, Query, pack_set, pack_set_expiring, pack_transaction
+from txraft.kv.store.values import MAX_WATCHED, Aborted
 
 ABORTED = b"*-1\r\n"
 

@@ -7,16 +7,16 @@ from hashlib import sha1
 from typing import Any
 
 import pytest
-from kv_support import Client, Server, resp
-from test_kv_real_redis import ask, redis_server
 from twisted.internet.defer import Deferred, execute
 from twisted.python.failure import Failure
 
+from tests.support.kv import Client, Server, resp
+from tests.support.real_redis import ask, redis_server
 from txraft.errors import NotLeader
-from txraft.kv.commands import _TABLE, Kind
+from txraft.kv.store.commands import _TABLE, Kind
 from txraft.node.logins import WRONG_S, Logins
-from txraft.passwords import PasswordHash
-from txraft.users import ChangeKind, User, UserChange
+from txraft.sessions.passwords import PasswordHash
+from txraft.sessions.users import ChangeKind, User, UserChange
 
 HASH = str(PasswordHash.of(b"secret", cost=2))
 GET = "return redis.call('get', KEYS[1])"

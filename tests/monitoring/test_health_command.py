@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from admin_stub import StubServers, refusal
 
 import txraft
+from tests.support.admin_stub import StubServers, refusal
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.problems import NotFound
 

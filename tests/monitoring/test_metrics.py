@@ -8,13 +8,13 @@ import shutil
 import subprocess
 
 import pytest
-from http_support import Admin
 from prometheus_client.parser import text_string_to_metric_families
-from watched import Watched
 
+from tests.support.http import Admin
+from tests.support.watched import Watched
 from txraft.admin.http.service import AdminSite, MetricsResource
-from txraft.histogram import Histogram
 from txraft.monitoring.metrics import Metrics
+from txraft.util.histogram import Histogram
 
 ROOT = pathlib.Path(__file__).parents[2]
 

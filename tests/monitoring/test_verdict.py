@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from watched import Watched, verdicts_in
 
 import txraft
+from tests.support.watched import Watched, verdicts_in
 from txraft.core.change import Change
 from txraft.core.errors import TwoHistories
 from txraft.monitoring import reports

@@ -7,7 +7,6 @@ import random
 
 import pytest
 
-from txraft import codec
 from txraft._proto import raft_pb2
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, RUN_OVERHEAD_BYTES, EntryKind, EntryRun, Log, LogSlice
 from txraft.core.messages import (
@@ -27,6 +26,7 @@ from txraft.core.messages import (
     RequestVoteResponse,
 )
 from txraft.errors import ProtocolError
+from txraft.formats import codec
 from txraft.interfaces import Identity
 
 RUN_A = EntryRun(5, 2, EntryKind.COMMAND, 900, [b"a", b"", b"\x00\xff" * 9], 70)

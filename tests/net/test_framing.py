@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from txraft.framing import FramingError, Splitter, frame
+from txraft.formats.framing import FramingError, Splitter, frame
 
 LIMIT = 40
 PAYLOADS = st.lists(st.binary(min_size=1, max_size=LIMIT), max_size=6)

@@ -6,9 +6,9 @@ import attrs
 import pytest
 
 from txraft._proto import raft_pb2
-from txraft.codec import PROTOCOL_VERSION, Hello, decode_hello, encode_hello
 from txraft.core.membership import Contact
-from txraft.framing import HEADER_BYTES
+from txraft.formats.codec import PROTOCOL_VERSION, Hello, decode_hello, encode_hello
+from txraft.formats.framing import HEADER_BYTES
 from txraft.interfaces import Addresses, Identity
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_STRANGERS, Registry, quoted, refusal_of
 

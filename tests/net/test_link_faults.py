@@ -5,17 +5,17 @@ from __future__ import annotations
 from struct import pack
 from typing import Any
 
-from memory_links import MAX_MESSAGE_BYTES, Caller, Network, Server, hello_frame, log_lines, pair, vote
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.memory_links import MAX_MESSAGE_BYTES, Caller, Network, Server, hello_frame, log_lines, pair, vote
 from txraft._proto import raft_pb2
-from txraft.codec import decode_hello, encode_message
 from txraft.core.membership import Contact
 from txraft.errors import ProtocolError
-from txraft.framing import Splitter, frame
+from txraft.formats.codec import decode_hello, encode_message
+from txraft.formats.framing import Splitter, frame
 from txraft.net.connections import CONNECT_S, HANDSHAKE_S, STABLE_S, LinkLogger
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_STRANGERS, Registry
 from txraft.net.peers import (

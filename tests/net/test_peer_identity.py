@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from memory_links import EPOCH, Caller, ListenEndpoint, Network, Server, hello_frame, log_lines, pair, vote
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.interfaces import IHostnameResolver, IReactorPluggableNameResolver
@@ -14,13 +13,24 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from txraft.codec import decode_hello, encode_message
+from tests.support.memory_links import (
+    EPOCH,
+    Caller,
+    ListenEndpoint,
+    Network,
+    Server,
+    hello_frame,
+    log_lines,
+    pair,
+    vote,
+)
 from txraft.core.membership import Contact
 from txraft.core.messages import AppendEntriesResponse, PreVoteResponse, RequestVoteResponse
-from txraft.framing import frame
+from txraft.formats.codec import decode_hello, encode_message
+from txraft.formats.framing import frame
 from txraft.interfaces import Identity
 from txraft.net.peers import PeerTransport
-from txraft.tap import client_endpoint
+from txraft.server.tap import client_endpoint
 
 
 class Moved(SynchronousTestCase):

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from memory_links import vote
 from twisted.internet import reactor as installed_reactor
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ServerEndpoint
@@ -16,6 +15,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.task import LoopingCall
 from twisted.trial.unittest import TestCase
 
+from tests.support.memory_links import vote
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Contact
 from txraft.core.messages import AppendEntries, Message

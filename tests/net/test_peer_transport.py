@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from memory_links import (
+from twisted.internet.error import CannotListenError
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface.verify import verifyObject
+
+from tests.support.memory_links import (
     HIGH_WATER_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_QUEUE_BYTES,
@@ -15,16 +19,12 @@ from memory_links import (
     pair,
     vote,
 )
-from twisted.internet.error import CannotListenError
-from twisted.trial.unittest import SynchronousTestCase
-from zope.interface.verify import verifyObject
-
-from txraft.codec import encode_message
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Contact
 from txraft.core.messages import AppendEntries
 from txraft.errors import ProtocolError
-from txraft.framing import frame
+from txraft.formats.codec import encode_message
+from txraft.formats.framing import frame
 from txraft.interfaces import Addresses, ITransport
 from txraft.net.connections import CLOSE_S, STABLE_S
 

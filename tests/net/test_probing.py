@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from memory_links import Network, Server, log_lines, vote
-
+from tests.support.memory_links import Network, Server, log_lines, vote
 from txraft.net.connections import CONNECT_S, HANDSHAKE_S
 
 

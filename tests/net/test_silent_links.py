@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from memory_links import Network, Server, hello_frame, pair, vote
 from twisted.internet.protocol import Factory, Protocol
 
+from tests.support.memory_links import Network, Server, hello_frame, pair, vote
 from txraft.net.peers import SILENCE_S
 
 

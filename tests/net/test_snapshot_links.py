@@ -5,18 +5,24 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from memory_links import Caller, Network, Server, hello_frame, log_lines, pair, vote
-from snapshot_cases import DIRECTORY, encoded, meta
-from snapshot_cases import Server as Disk
 from twisted.internet.defer import Deferred, succeed
 
-from txraft.codec import ConnectionRole, SnapshotData, SnapshotPosition, decode_snapshot_frame, encode_snapshot_frame
+from tests.support.memory_links import Caller, Network, Server, hello_frame, log_lines, pair, vote
+from tests.support.snapshot_cases import DIRECTORY, encoded, meta
+from tests.support.snapshot_cases import Server as Disk
 from txraft.core.membership import Contact
 from txraft.errors import ProtocolError, StorageError, TransferFailed
-from txraft.framing import Splitter, frame
+from txraft.formats.codec import (
+    ConnectionRole,
+    SnapshotData,
+    SnapshotPosition,
+    decode_snapshot_frame,
+    encode_snapshot_frame,
+)
+from txraft.formats.framing import Splitter, frame
 from txraft.net.snapshot_links import CHUNK_BYTES, MAX_PENDING_BYTES, STALL_S, WINDOW_BYTES
 from txraft.storage.snapshots import SnapshotStore
-from txraft.testing.writer import FakeWriter
+from txraft.testing.world.writer import FakeWriter
 
 CHUNKS = [bytes([number % 251]) * 100_000 for number in range(30)]
 

@@ -13,8 +13,8 @@ from txraft.core.log import EntryKind, EntryRun, Log
 from txraft.errors import MachineError
 from txraft.node.pending import Proposals
 from txraft.node.state import Applier, State
-from txraft.sessions import NewCommands, Opening, SessionCommand, SessionTable
-from txraft.testing.recording import RecordingMachine
+from txraft.sessions.table import NewCommands, Opening, SessionCommand, SessionTable
+from txraft.testing.workloads.recording import RecordingMachine
 
 SLICE_S = 0.01
 COUNT = 5000

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from txraft import codec
-from txraft.testing.cluster import Cluster
+from txraft.formats import codec
+from txraft.testing.world.cluster import Cluster
 
 
 def settled_cluster() -> Cluster:

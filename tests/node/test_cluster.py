@@ -6,10 +6,10 @@ import itertools
 import random
 
 import pytest
-from seeds import seeds
 
+from tests.support.seeds import seeds
 from txraft.errors import NotLeader, OutcomeUnknown, Refusal
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def has_settled(cluster: Cluster) -> bool:

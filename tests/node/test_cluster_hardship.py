@@ -15,8 +15,8 @@ from txraft.core.change import Change
 from txraft.core.errors import InvariantBroken
 from txraft.errors import Overloaded, Refusal
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 
 
 def test_the_simulation_notices_a_disk_that_loses_durable_data():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.comparisons import Check, ComparisonTable, Point, Rebuild, Report, encode
 from txraft.node.comparison_status import alarm_of, describe_findings
-from txraft.sessions import SessionTable
+from txraft.sessions.comparisons import Check, ComparisonTable, Point, Rebuild, Report, encode
+from txraft.sessions.table import SessionTable
 
 
 class Log:

@@ -6,14 +6,14 @@ import errno
 from typing import Any
 
 import pytest
-from core_text import make_server
 from twisted.internet.task import Clock
 
+from tests.support.core_text import make_server
 from txraft.errors import DiskFull, NoSpace
 from txraft.node import RaftNode
 from txraft.node.disk_room import DiskRoom
 from txraft.storage.state_file import StateFile
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def answer(cluster: Cluster, deferred: Any) -> Any:

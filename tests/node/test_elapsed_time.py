@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.kv.machine import KeyValueMachine, pack_set
-from txraft.testing.cluster import Cluster
-from txraft.testing.leases import LEASE_MS, LeaseMachine
-from txraft.testing.operators import parse_change
+from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.testing.workloads.leases import LEASE_MS, LeaseMachine
+from txraft.testing.workloads.operators import parse_change
+from txraft.testing.world.cluster import Cluster
 
 LEASE_S = LEASE_MS / 1000
 LATE_S = 0.05

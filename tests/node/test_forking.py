@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import children
 from twisted.internet import reactor as installed_reactor
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import LoopingCall, deferLater
 from twisted.trial.unittest import TestCase
 from zope.interface.verify import verifyObject
 
+from tests.support.processes import children
 from txraft.errors import ChildFailed
 from txraft.node.forking import Forker, IForker
 

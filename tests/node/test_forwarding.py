@@ -13,7 +13,7 @@ from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.forwarding import WINDOW, Inbox, Outbox
 from txraft.node.pending import Batch
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 RUNS = [(EntryKind.COMMAND, [b"x"])]
 RAFT_MESSAGES = {message.__name__ for message in get_args(Message)}

@@ -15,9 +15,9 @@ from txraft.core.messages import HardState
 from txraft.errors import ChangeRefused, OutdatedData, Stopped
 from txraft.interfaces import Identity, Recovered
 from txraft.node.identity import REDIAL_S, without_stored_wish
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk
-from txraft.testing.network import SimulatedTransport
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
+from txraft.testing.world.network import SimulatedTransport
 
 SIZES = pytest.mark.parametrize("size", [3, 5])
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
-from test_reconfiguration import decided, outcome
 
+from tests.support.changes import decided, outcome
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
 from txraft.core.log import RUN_OVERHEAD_BYTES
 from txraft.node.identity import REDIAL_S
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
 
 
 def running_cluster(**options) -> Cluster:

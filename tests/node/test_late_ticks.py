@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 @pytest.mark.parametrize("seed", range(5))

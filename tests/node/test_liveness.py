@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from core_text import SETTINGS, flush, make_leader, make_server, propose, sent, tick
 
+from tests.support.core_text import SETTINGS, flush, make_leader, make_server, propose, sent, tick
 from txraft.core.messages import AppendEntriesResponse, PreVoteResponse, RequestVote, RequestVoteResponse
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def make_candidate():

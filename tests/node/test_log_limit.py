@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from core_text import make_log
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
+from tests.support.core_text import make_log
 from txraft.core.log import ENTRY_OVERHEAD_BYTES
 from txraft.core.raft import Raft
 from txraft.errors import Overloaded
@@ -17,7 +17,7 @@ from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
 from txraft.node.snapshot_taking import URGENT_RETRY_S
 from txraft.node.snapshots import LogGrowth
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 LOG_BYTES = 1000
 LIMIT = 3

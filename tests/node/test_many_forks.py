@@ -10,21 +10,21 @@ import time
 from typing import Any
 
 import pytest
-from processes import children
-from snapshot_cases import meta
-from storage_cases import run
 from twisted.internet import reactor as installed_reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.trial.unittest import TestCase
 
+from tests.support.processes import children
+from tests.support.snapshot_cases import meta
+from tests.support.storage_cases import run
 from txraft.interfaces import Snapshot, SnapshotWay
-from txraft.kv.machine import KeyValueMachine, pack_set
+from txraft.kv.store.machine import KeyValueMachine, pack_set
 from txraft.node.forking import Forker
 from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
 from txraft.node.state import State, prepare
-from txraft.sessions import Opening
+from txraft.sessions.table import Opening
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.store import LogStore

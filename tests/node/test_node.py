@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from decimal import Decimal, localcontext
 from typing import Any
 
-from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.nodes import Outcome, started
 from txraft.core.log import LogSlice
 from txraft.core.messages import AppendEntries
 from txraft.errors import (
@@ -23,8 +23,8 @@ from txraft.errors import (
     StorageError,
 )
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 
 
 class Thirds(RecordingMachine):
@@ -35,25 +35,6 @@ class Thirds(RecordingMachine):
 
     def query(self, request: bytes) -> Any:
         return Decimal(1) / 3
-
-
-class Outcome:
-    """Records the result or the error of a Deferred, which must fire once."""
-
-    def __init__(self, deferred: Deferred[Any]) -> None:
-        self.fired: list[Any] = []
-        deferred.addCallbacks(self.fired.append, lambda failure: self.fired.append(failure.value))
-
-    @property
-    def value(self) -> Any:
-        (value,) = self.fired
-        return value
-
-
-def started(size: int = 1, machine: Callable[[], Any] = RecordingMachine, **settings: Any) -> tuple[Cluster, RaftNode]:
-    cluster = Cluster(seed=1, size=size, machine=machine, **settings)
-    cluster.start()
-    return cluster, cluster.elect()
 
 
 class ProposeAndRead(SynchronousTestCase):

@@ -6,19 +6,19 @@ from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
 
-from test_node import Outcome, started
 from twisted.internet.error import CannotListenError
 from twisted.logger import eventAsText, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.nodes import Outcome, started
 from txraft.core.log import LogSlice
 from txraft.core.messages import AppendEntries
 from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Stopped, StorageError
 from txraft.node import RaftNode
 from txraft.node.status import Phase
-from txraft.testing.cluster import Cluster
-from txraft.testing.network import SimulatedTransport
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.network import SimulatedTransport
 
 
 def others_than(cluster: Cluster, node: RaftNode) -> list[str]:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from txraft import codec
 from txraft.admin.cli.backup import new_server
 from txraft.core.change import Change
 from txraft.core.membership import Membership
@@ -23,13 +22,14 @@ from txraft.errors import (
     SessionExpired,
     Stopped,
 )
+from txraft.formats import codec
 from txraft.interfaces import Identity, SnapshotWay
 from txraft.node import RaftNode, Session
-from txraft.sessions import SessionCommand
+from txraft.sessions.table import SessionCommand
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, Restoration
-from txraft.testing.cluster import Cluster
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 
 
 def started(**settings: Any) -> tuple[Cluster, RaftNode]:

@@ -16,8 +16,8 @@ from txraft.errors import OutcomeUnknown, SnapshotRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.snapshot_transfer import SAID_AGAIN_S
-from txraft.testing.cluster import Cluster
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 
 
 def write(cluster: Cluster, leader: RaftNode, count: int, name: bytes = b"c") -> None:

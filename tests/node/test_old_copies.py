@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from test_reconfiguration import outcome
 
-from txraft.testing.cluster import Cluster
+from tests.support.changes import outcome
+from txraft.testing.world.cluster import Cluster
 
 
 def write(cluster: Cluster, count: int = 3) -> None:

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node.pending import GATHER_TURNS, LARGE_BATCH, Proposals, Reads
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def gathered(count: int) -> Proposals:

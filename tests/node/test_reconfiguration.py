@@ -2,30 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from twisted.python.failure import Failure
 
+from tests.support.changes import decided, outcome
 from txraft.core.change import Change
 from txraft.errors import ChangeFailed, ChangeRefused, HandOverFailed, NotLeader, OutcomeUnknown, Stopped
 from txraft.interfaces import CONNECTING
-from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
-from txraft.testing.network import SimulatedTransport
-
-
-def outcome(deferred: Any) -> list[Any]:
-    """Return a list that gets the result or the exception."""
-    found: list[Any] = []
-    deferred.addCallbacks(found.append, lambda failure: found.append(failure.value))
-    return found
-
-
-def decided(cluster: Cluster, node: RaftNode, change: Change, seconds: float = 30) -> Any:
-    found = outcome(node.change_membership(change))
-    assert cluster.run_until(lambda: bool(found), seconds), "nothing was decided"
-    return found[0]
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.network import SimulatedTransport
 
 
 def members(cluster: Cluster) -> set[tuple[tuple[str, ...], tuple[str, ...]]]:

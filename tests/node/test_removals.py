@@ -7,12 +7,12 @@ The cluster checks all invariants after each event, so a script can also fail be
 from __future__ import annotations
 
 import pytest
-from test_reconfiguration import decided, outcome
 
+from tests.support.changes import decided, outcome
 from txraft.core.change import Change
 from txraft.errors import NotLeader
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def leaders(cluster: Cluster) -> list[RaftNode]:

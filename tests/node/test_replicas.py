@@ -14,13 +14,13 @@ from txraft.errors import CheckRefused, OutcomeUnknown, Quarantined, SnapshotRef
 from txraft.node.digests import Digest
 from txraft.node.replicas import DELAY_S
 from txraft.node.snapshot_taking import SnapshotTaker
-from txraft.testing.cluster import Cluster
-from txraft.testing.snapshot_truth import DIRECTORY
+from txraft.testing.checks.snapshot_truth import DIRECTORY
+from txraft.testing.world.cluster import Cluster
 
 
 @pytest.fixture(autouse=True)
 def children_never_die(monkeypatch):
-    monkeypatch.setattr("txraft.testing.forker.DEATHS", 0)
+    monkeypatch.setattr("txraft.testing.world.forker.DEATHS", 0)
 
 
 def started(size=3, seed=0, **settings):

@@ -6,17 +6,17 @@ import itertools
 from collections.abc import Callable, Sequence
 
 import pytest
-from snapshot_cases import Server, meta
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
+from tests.support.snapshot_cases import Server, meta
 from txraft.errors import FatalError, MachineError, StorageError
 from txraft.interfaces import IPreparedRestore
-from txraft.kv.machine import KeyValueMachine, pack_set
+from txraft.kv.store.machine import KeyValueMachine, pack_set
 from txraft.node.state import State, prepare
-from txraft.sessions import Opening, SessionTable
-from txraft.testing.cluster import Cluster
-from txraft.testing.recording import RecordingMachine
+from txraft.sessions.table import Opening, SessionTable
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 
 CHUNKS = [b"a", b"b", b"c"]
 

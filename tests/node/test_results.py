@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from txraft.results import (
+from txraft.sessions.results import (
     MAX_ANSWER_BYTES,
     MAX_DEPTH,
     NotKeepable,

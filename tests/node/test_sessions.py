@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import pytest
 from twisted.python.failure import Failure
 
-from txraft import sessions
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import AnswerNotKept, FatalError, Overloaded, SessionExpired, SessionShared
 from txraft.node.state import State
-from txraft.sessions import (
+from txraft.sessions import table as sessions
+from txraft.sessions.table import (
     CHUNK_BYTES,
     MAX_SEQUENCE,
     Opening,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def led(size: int = 3, seed: int = 1) -> tuple[Cluster, str]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from core_text import append_entries, flush, make_server
-from snapshot_cases import Server, meta
 
+from tests.support.core_text import append_entries, flush, make_server
+from tests.support.snapshot_cases import Server, meta
 from txraft.core.membership import Membership
 from txraft.errors import ProtocolError
 from txraft.interfaces import Snapshot
 from txraft.node.snapshot_transfer import SnapshotReceiver
 from txraft.node.state import State
-from txraft.testing.recording import RecordingMachine
+from txraft.testing.workloads.recording import RecordingMachine
 
 
 def offer(**changes: Any) -> Snapshot:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import errno
 
-from snapshot_cases import Server, meta
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import LogLevel, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
+from tests.support.snapshot_cases import Server, meta
 from txraft.errors import ChildFailed, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, SnapshotWay
 from txraft.node.forking import IForker
 from txraft.node.snapshot_taking import RETRY_S, URGENT_RETRY_S, SnapshotTaker, TakingSettings
 from txraft.node.state import State
-from txraft.sessions import SessionTable
+from txraft.sessions.table import SessionTable
 
 
 class Machine:

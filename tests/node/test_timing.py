@@ -6,7 +6,7 @@ import attrs
 from twisted.logger import capturedLogs, formatEvent
 
 from txraft.node.settings import NodeSettings
-from txraft.testing.cluster import Cluster, Server
+from txraft.testing.world.cluster import Cluster, Server
 
 SENTENCE = (
     "s1 sends a heartbeat every 1000 ms, but s2 waits only 150 ms for one and s3 waits only 150 ms for one. So the "

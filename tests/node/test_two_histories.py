@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.errors import HistoryDiffers, StorageError
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def write(cluster: Cluster, *commands: bytes) -> None:

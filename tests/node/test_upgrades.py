@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from txraft.core.change import Change
 from txraft.core.levels import Level
-from txraft.kv.machine import KeyValueMachine, pack_set
-from txraft.kv.versions import VERSION
-from txraft.testing.cluster import Cluster
+from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.versions import VERSION
+from txraft.testing.world.cluster import Cluster
 
 
 class OldMachine(KeyValueMachine):

@@ -15,10 +15,10 @@ from txraft.errors import NotLeader, UserRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.logins import WRONG_S, Logins
-from txraft.passwords import PasswordHash
-from txraft.sessions import SessionTable, decode_entry
-from txraft.testing.cluster import Cluster
-from txraft.users import ANYBODY, ChangeKind, User, UserChange, UserTable
+from txraft.sessions.passwords import PasswordHash
+from txraft.sessions.table import SessionTable, decode_entry
+from txraft.sessions.users import ANYBODY, ChangeKind, User, UserChange, UserTable
+from txraft.testing.world.cluster import Cluster
 
 SECRET = b"correct horse"
 ALICE = User("alice", str(PasswordHash.of(SECRET, cost=2)), may_write=False, prefix=b"a:")

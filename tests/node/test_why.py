@@ -11,7 +11,7 @@ from twisted.logger import formatEvent
 from txraft.core.change import Change
 from txraft.core.messages import PreVoteResponse, Refusal, RefusalReason
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def why(node: RaftNode) -> str:

@@ -7,9 +7,10 @@ import pathlib
 import re
 
 import pytest
-from processes import RAFTCTL, converse, free_ports, run, wait_until
-from real_servers import Server, Writer
-from test_grow import Cluster, server_id
+
+from tests.support.growing import Cluster, server_id
+from tests.support.processes import RAFTCTL, converse, free_ports, run, wait_until
+from tests.support.real_servers import Server, Writer
 
 pytestmark = pytest.mark.process
 

@@ -7,8 +7,9 @@ import pathlib
 import shutil
 
 import pytest
-from processes import wait_until
-from real_servers import Writer, assert_all_is_there, start_all, three_servers
+
+from tests.support.processes import wait_until
+from tests.support.real_servers import Writer, assert_all_is_there, start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

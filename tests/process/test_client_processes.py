@@ -10,13 +10,13 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from client_bank import Bank
-from processes import DEADLINE_S, ROOT, started, wait_until
-from readme import blocks
-from real_servers import Server, last_term_as_leader, three_servers
 from twisted.internet.defer import ensureDeferred, gatherResults
 from twisted.internet.selectreactor import SelectReactor
 
+from tests.support.client_bank import Bank
+from tests.support.processes import DEADLINE_S, ROOT, started, wait_until
+from tests.support.readme import blocks
+from tests.support.real_servers import Server, last_term_as_leader, three_servers
 from txraft.client import AsyncClient, DeferredClient, connect
 from txraft.errors import Unavailable
 
@@ -28,7 +28,7 @@ WORKERS, CALLS = 20, 50
 @pytest.fixture
 def servers(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> list[Server]:
     """Three servers of the bank, running."""
-    servers = three_servers(tmp_path, "state_machine=client_bank:Bank", port_key="client_port")
+    servers = three_servers(tmp_path, "state_machine=tests.support.client_bank:Bank", port_key="client_port")
     for server in servers:
         server.paths = (ROOT / "tests" / "client",)
         server.start(stack)
@@ -127,7 +127,7 @@ def test_each_deposit_counts_once_although_the_leader_is_killed(
 CLIENTS, CALLS_EACH = 6, 500
 CLIENT = """
 import sys
-from client_bank import Bank
+from tests.support.client_bank import Bank
 from txraft.client import connect
 
 with connect(Bank, sys.argv[1], timeout=60) as bank:

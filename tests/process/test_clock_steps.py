@@ -6,7 +6,8 @@ import contextlib
 import pathlib
 
 import pytest
-from real_servers import Server, Writer, assert_all_is_there, leader_of, three_servers
+
+from tests.support.real_servers import Server, Writer, assert_all_is_there, leader_of, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

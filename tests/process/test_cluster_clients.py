@@ -7,11 +7,12 @@ import pathlib
 
 import pytest
 import redis
-from processes import DEADLINE_S
-from real_servers import start_all, three_servers
 from redis.backoff import ConstantBackoff
 from redis.cluster import RedisCluster
 from redis.retry import Retry
+
+from tests.support.processes import DEADLINE_S
+from tests.support.real_servers import start_all, three_servers
 
 pytestmark = pytest.mark.process
 

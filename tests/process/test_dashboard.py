@@ -7,9 +7,10 @@ It is one test in steps, because a browser and a cluster take long to start. Eac
 from __future__ import annotations
 
 import pytest
-from observed import CALM, card, chromium, get, make_servers, start_healthy
-from processes import ask, wait_until
 from selenium.webdriver import ActionChains, Keys
+
+from tests.support.observed import CALM, card, chromium, get, make_servers, start_healthy
+from tests.support.processes import ask, wait_until
 
 pytestmark = pytest.mark.process
 

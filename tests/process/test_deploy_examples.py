@@ -14,13 +14,13 @@ import subprocess
 
 import pytest
 import yaml
-from containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, Container, Engine, why_not_possible
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from processes import DEADLINE_S, ask, free_ports, run, started, terminate, wait_until
 
+from tests.support.containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, Container, Engine, why_not_possible
+from tests.support.processes import DEADLINE_S, ask, free_ports, run, started, terminate, wait_until
 from txraft.net.certificates import make_authority
 
 pytestmark = pytest.mark.process

@@ -8,7 +8,8 @@ import shlex
 import socket
 
 import pytest
-from processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
+
+from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
 pytestmark = pytest.mark.process
 

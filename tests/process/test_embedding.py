@@ -18,16 +18,16 @@ from typing import Any
 
 import httpx
 import pytest
-from processes import ROOT, free_ports, run, started, wait_until
-from readme import Shell, blocks, command, transcript
 from twisted.internet.defer import Deferred
 
 import txraft
+from tests.support.processes import ROOT, free_ports, run, started, wait_until
+from tests.support.readme import Shell, blocks, command, transcript
 from txraft import Machine, query
 from txraft import command as machine_command
 from txraft.client import AsyncClient
-from txraft.embedding import LoopReactor, RaftService
 from txraft.errors import CannotStart, OutcomeUnknown, Stopped, StorageError, Unavailable
+from txraft.server.embedding import LoopReactor, RaftService
 
 pytestmark = pytest.mark.process
 

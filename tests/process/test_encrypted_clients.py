@@ -19,16 +19,16 @@ from collections.abc import Callable, Iterator
 import attrs
 import pytest
 import redis
-from processes import ENCRYPTION, RAFTCTL, RECONFIGURE, ROOT, free_ports, run, wait_until
-from real_servers import Server, leader_of
 
 import txraft
+from tests.support.processes import ENCRYPTION, RAFTCTL, RECONFIGURE, ROOT, free_ports, run, wait_until
+from tests.support.real_servers import Server, leader_of
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import AsyncClient, connect
 from txraft.errors import TxraftError, Unavailable
 from txraft.net.certificates import Pair, make_authority, make_operator_certificate
 from txraft.net.client_tls import make_context
-from txraft.passwords import PasswordHash
+from txraft.sessions.passwords import PasswordHash
 
 pytestmark = pytest.mark.process
 
@@ -403,7 +403,7 @@ def test_a_server_inside_of_a_program_and_its_own_client_take_renewed_files(
 ) -> None:
     """The new files are of another authority, so nothing works while one side has the old ones."""
     monkeypatch.syspath_prepend(str(BANK))
-    monkeypatch.setattr("txraft.renewal.POLL_S", 0.05)
+    monkeypatch.setattr("txraft.server.renewal.POLL_S", 0.05)
     from bank import Bank
 
     client_port, rpc_port = free_ports(2)

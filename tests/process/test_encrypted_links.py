@@ -11,21 +11,21 @@ import ssl
 from collections.abc import Callable
 
 import pytest
-from forger import Forger, hello
-from processes import DEADLINE_S, ENCRYPTION, ask, connected, run, wait_until
-from readme import command, make_shell
-from real_servers import Server, Writer, assert_all_is_there, leader_of, three_servers
 
+from tests.support.forger import Forger, hello
+from tests.support.processes import DEADLINE_S, ENCRYPTION, ask, connected, run, wait_until
+from tests.support.readme import command, make_shell
+from tests.support.real_servers import Server, Writer, assert_all_is_there, leader_of, three_servers
 from txraft.admin.cli.certs import write_certificates
-from txraft.codec import decode_hello, encode_hello
 from txraft.config.reading import parse_config
 from txraft.core.cluster_id import has_epoch
 from txraft.core.messages import RequestVote
-from txraft.framing import Splitter, frame
+from txraft.formats.codec import decode_hello, encode_hello
+from txraft.formats.framing import Splitter, frame
 from txraft.net.certificates import Pair, make_server_certificate
+from txraft.server.tap import read_tls_dir
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
-from txraft.tap import read_tls_dir
 
 pytestmark = pytest.mark.process
 

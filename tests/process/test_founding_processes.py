@@ -9,17 +9,17 @@ import signal
 import urllib.request
 
 import pytest
-from client_bank import Bank
-from processes import DEADLINE_S, RAFTCTL, ROOT, ask, free_ports, run, wait_until
-from real_servers import Server, leader_of
 
+from tests.support.client_bank import Bank
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, ask, free_ports, run, wait_until
+from tests.support.real_servers import Server, leader_of
 from txraft.client import connect
 from txraft.errors import Unavailable
 
 pytestmark = pytest.mark.process
 long = pytest.mark.long
 
-BANK = "state_machine=client_bank:Bank"
+BANK = "state_machine=tests.support.client_bank:Bank"
 
 
 class Machine(Server):

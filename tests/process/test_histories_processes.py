@@ -8,8 +8,9 @@ import signal
 import subprocess
 
 import pytest
-from processes import DEADLINE_S, RAFTCTL, ask, environment, wait_until
-from real_servers import Server, last_term_as_leader, leader_of, start_all, three_servers
+
+from tests.support.processes import DEADLINE_S, RAFTCTL, ask, environment, wait_until
+from tests.support.real_servers import Server, last_term_as_leader, leader_of, start_all, three_servers
 
 pytestmark = pytest.mark.process
 

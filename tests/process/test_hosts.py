@@ -12,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
-from processes import ROOT, environment, free_ports, run, wait_until
+
+from tests.support.processes import ROOT, environment, free_ports, run, wait_until
 
 pytestmark = pytest.mark.process
 long = pytest.mark.long

@@ -11,9 +11,10 @@ import threading
 from typing import Any
 
 import pytest
-from http_support import Answer, check
-from processes import DEADLINE_S, TWISTD, free_ports, run, started, terminate, wait_until
-from real_servers import Server
+
+from tests.support.http import Answer, check
+from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started, terminate, wait_until
+from tests.support.real_servers import Server
 
 pytestmark = pytest.mark.process
 

@@ -9,9 +9,10 @@ import subprocess
 from collections.abc import Iterator
 
 import pytest
-from processes import DEADLINE_S, RAFTCTL, ask, environment, free_ports, wait_until
-from real_servers import Server
-from test_grow import TIMINGS, Cluster, ids, server_id, succeeded
+
+from tests.support.growing import TIMINGS, Cluster, ids, server_id, succeeded
+from tests.support.processes import DEADLINE_S, RAFTCTL, ask, environment, free_ports, wait_until
+from tests.support.real_servers import Server
 
 pytestmark = pytest.mark.process
 

@@ -12,8 +12,9 @@ import signal
 
 import pytest
 import redis
-from processes import DEADLINE_S, ask, terminate, wait_until
-from real_servers import Server, Writer, assert_all_is_there, leader_of, start_all, three_servers
+
+from tests.support.processes import DEADLINE_S, ask, terminate, wait_until
+from tests.support.real_servers import Server, Writer, assert_all_is_there, leader_of, start_all, three_servers
 
 pytestmark = pytest.mark.process
 

@@ -7,8 +7,9 @@ import pathlib
 
 import pytest
 import redis
-from processes import DEADLINE_S, wait_until
-from real_servers import start_all, three_servers
+
+from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.real_servers import start_all, three_servers
 
 pytestmark = pytest.mark.process
 

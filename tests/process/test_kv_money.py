@@ -11,10 +11,11 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 import redis
-from processes import DEADLINE_S, ask, wait_until
-from real_servers import Server, leader_of, three_servers
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+
+from tests.support.processes import DEADLINE_S, ask, wait_until
+from tests.support.real_servers import Server, leader_of, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

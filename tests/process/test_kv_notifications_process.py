@@ -8,8 +8,9 @@ import time
 
 import pytest
 import redis
-from processes import DEADLINE_S, ask, wait_until
-from real_servers import Server, start_all, three_servers
+
+from tests.support.processes import DEADLINE_S, ask, wait_until
+from tests.support.real_servers import Server, start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

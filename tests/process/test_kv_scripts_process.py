@@ -8,9 +8,10 @@ from hashlib import sha1
 
 import pytest
 import redis
-from processes import DEADLINE_S, wait_until
-from real_servers import start_all, three_servers
 from redis.exceptions import LockError, LockNotOwnedError
+
+from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.real_servers import start_all, three_servers
 
 pytestmark = pytest.mark.process
 

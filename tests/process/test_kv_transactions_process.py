@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from processes import DEADLINE_S
-from real_servers import start_all, three_servers
+
+from tests.support.processes import DEADLINE_S
+from tests.support.real_servers import start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

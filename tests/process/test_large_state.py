@@ -19,11 +19,11 @@ from collections import deque
 from collections.abc import Iterator
 
 import pytest
-from processes import RAFTCTL, environment, free_ports, terminate, wait_until
-from real_servers import Server, leader_of
-from test_grow import TIMINGS, Cluster, server_id, succeeded
 
-from txraft.kv.machine import GET_PREFIX
+from tests.support.growing import TIMINGS, Cluster, server_id, succeeded
+from tests.support.processes import RAFTCTL, environment, free_ports, terminate, wait_until
+from tests.support.real_servers import Server, leader_of
+from txraft.kv.store.machine import GET_PREFIX
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

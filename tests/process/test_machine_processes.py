@@ -12,8 +12,9 @@ from collections.abc import Iterator
 
 import attrs
 import pytest
-from processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, ask, environment, free_ports, started, wait_until
-from readme import command
+
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, ask, environment, free_ports, started, wait_until
+from tests.support.readme import command
 
 pytestmark = pytest.mark.process
 

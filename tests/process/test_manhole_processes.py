@@ -15,9 +15,19 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from manhole_support import seen
-from processes import DEADLINE_S, TWISTD, ask, environment, free_ports, run, started, terminate, wait_until
 
+from tests.support.manhole import seen
+from tests.support.processes import (
+    DEADLINE_S,
+    TWISTD,
+    ask,
+    environment,
+    free_ports,
+    run,
+    started,
+    terminate,
+    wait_until,
+)
 from txraft.admin.manhole.passwords import write_password
 from txraft.admin.manhole.ssh import make_host_key, read_host_key
 

@@ -15,9 +15,9 @@ import subprocess
 import time
 
 import pytest
-from observed import CALM, card, chromium, get, make_servers, start_healthy
-from processes import ROOT, ask, connected, free_ports, started, wait_until
 
+from tests.support.observed import CALM, card, chromium, get, make_servers, start_healthy
+from tests.support.processes import ROOT, ask, connected, free_ports, started, wait_until
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
 

@@ -10,8 +10,9 @@ import subprocess
 import sys
 
 import pytest
-from processes import ROOT, ask, free_ports, wait_until
-from readme import command
+
+from tests.support.processes import ROOT, ask, free_ports, wait_until
+from tests.support.readme import command
 
 INSTALL_DEADLINE_S = 300
 WITHOUT = ("PYTHONPATH", "VIRTUAL_ENV", "PYTEST_ADDOPTS")

@@ -15,9 +15,10 @@ import textwrap
 
 import pytest
 import redis
-from processes import ROOT, ask, converse, free_base_port, free_ports, run, started, wait_until
-from readme import PAGES, Shell, blocks, command, commands, transcript
 from twisted.trial.unittest import SynchronousTestCase
+
+from tests.support.processes import ROOT, ask, converse, free_base_port, free_ports, run, started, wait_until
+from tests.support.readme import PAGES, Shell, blocks, command, commands, transcript
 
 # Start of a command -> the file whose tests run it. `telnet` and `redis-cli` need not be installed: the tests send
 # what they would.

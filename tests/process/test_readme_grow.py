@@ -15,9 +15,9 @@ import shutil
 import subprocess
 
 import pytest
-from processes import DEADLINE_S, ENCRYPTION, ask, environment, started, wait_until
-from readme import Shell, blocks, command, transcript
 
+from tests.support.processes import DEADLINE_S, ENCRYPTION, ask, environment, started, wait_until
+from tests.support.readme import Shell, blocks, command, transcript
 from txraft.net.client_tls import make_context
 
 

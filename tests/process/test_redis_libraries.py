@@ -23,9 +23,10 @@ from django.core.cache import CacheHandler
 from flask import Flask
 from flask_caching import Cache
 from flask_limiter import Limiter
-from processes import ROOT, ask, wait_until
-from real_servers import Server, leader_of, three_servers
 from redis.cluster import ClusterNode, RedisCluster
+
+from tests.support.processes import ROOT, ask, wait_until
+from tests.support.real_servers import Server, leader_of, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -10,8 +10,8 @@ import urllib.request
 
 import attrs
 import pytest
-from processes import RAFTCTL, TWISTD, converse, free_ports, run, started, terminate, wait_until
 
+from tests.support.processes import RAFTCTL, TWISTD, converse, free_ports, run, started, terminate, wait_until
 from txraft.client import connect
 
 pytestmark = pytest.mark.process

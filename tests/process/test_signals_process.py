@@ -8,8 +8,20 @@ import shutil
 import signal
 
 import pytest
-from processes import DEADLINE_S, RAFTCTL, TWISTD, ask, free_base_port, free_ports, run, started, terminate, wait_until
-from readme import Shell, blocks, command
+
+from tests.support.processes import (
+    DEADLINE_S,
+    RAFTCTL,
+    TWISTD,
+    ask,
+    free_base_port,
+    free_ports,
+    run,
+    started,
+    terminate,
+    wait_until,
+)
+from tests.support.readme import Shell, blocks, command
 
 pytestmark = pytest.mark.process
 

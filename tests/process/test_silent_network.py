@@ -9,8 +9,9 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from processes import leads, wait_until
-from real_servers import Writer, assert_all_is_there, start_all, three_servers
+
+from tests.support.processes import leads, wait_until
+from tests.support.real_servers import Writer, assert_all_is_there, start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

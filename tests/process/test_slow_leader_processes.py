@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 
 import pytest
-from processes import ask, wait_until
-from real_servers import start_all, three_servers
+
+from tests.support.processes import ask, wait_until
+from tests.support.real_servers import start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -7,8 +7,9 @@ import pathlib
 import signal
 
 import pytest
-from processes import ask, converse, terminate, wait_until
-from real_servers import Server, Writer, leader_of, start_all, three_servers
+
+from tests.support.processes import ask, converse, terminate, wait_until
+from tests.support.real_servers import Server, Writer, leader_of, start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -13,7 +13,8 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from processes import DEADLINE_S, TWISTD, ask, free_ports, run, started, terminate, wait_until
+
+from tests.support.processes import DEADLINE_S, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

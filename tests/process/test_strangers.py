@@ -6,16 +6,16 @@ import contextlib
 import pathlib
 
 import pytest
-from forger import Forger, hello
-from processes import wait_until
-from real_servers import Server, Writer, assert_all_is_there, leader_of, start_all, three_servers
 
+from tests.support.forger import Forger, hello
+from tests.support.processes import wait_until
+from tests.support.real_servers import Server, Writer, assert_all_is_there, leader_of, start_all, three_servers
 from txraft._proto import raft_pb2
-from txraft.codec import encode_message
 from txraft.core.cluster_id import has_epoch
 from txraft.core.log import LogSlice
 from txraft.core.messages import AppendEntries, AppendEntriesResponse, HardState, Message, RequestVote
-from txraft.framing import frame
+from txraft.formats.codec import encode_message
+from txraft.formats.framing import frame
 from txraft.interfaces import Identity
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile

@@ -9,9 +9,9 @@ import threading
 from typing import Any
 
 import pytest
-from processes import ROOT, terminate, wait_until
-from real_servers import three_servers
 
+from tests.support.processes import ROOT, terminate, wait_until
+from tests.support.real_servers import three_servers
 from txraft.client import connect
 from txraft.errors import UpgradePending
 

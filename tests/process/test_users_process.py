@@ -10,10 +10,10 @@ import subprocess
 
 import pytest
 import redis
-from processes import DEADLINE_S, RAFTCTL, ROOT, environment, free_ports, wait_until
-from real_servers import Server, start_all, three_servers
 
 import txraft
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, environment, free_ports, wait_until
+from tests.support.real_servers import Server, start_all, three_servers
 from txraft.client import AsyncClient, connect
 from txraft.errors import NotAllowed
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from txraft import codec
 from txraft.client import wire
 from txraft.core import messages as m
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
+from txraft.formats import codec
 from txraft.interfaces import Snapshot
 
 _RUNS = [

@@ -29,11 +29,10 @@ BESIDE_THE_REFERENCE = {
     "txraft.client": [],
     "txraft.interfaces": [],
     "txraft.errors": [],
-    "txraft.images": [],
     "txraft.reference": ["render_reference"],
     "txraft.admin.asking": ["Asker", "Answered", "Saving", "problem_in"],
     "txraft.testing": [],
-    "txraft.testing.linearizability": [],
+    "txraft.testing.checks.linearizability": [],
     "txraft.node": ["RaftNode", "Session"],
     "txraft.node.settings": ["NodeSettings"],
     "txraft.node.status": ["NodeStatus", "MemberStatus", "CatchingUp"],
@@ -54,11 +53,14 @@ def surface() -> list[str]:
 def _python() -> Iterator[str]:
     reference = ROOT / "docs" / "api.rst"
     listed = re.findall(r"^\.\. public:: (\S+)(.*)", reference.read_text() if reference.exists() else "", re.MULTILINE)
-    for path, names in [*((path, names.split()) for path, names in listed), *BESIDE_THE_REFERENCE.items()]:
+    earlier = "".join(path.read_text() for path in pathlib.Path(__file__).with_suffix("").glob("*.txt"))
+    promised = sorted(set(re.findall(r"^python (\S+):(\w+)", earlier, re.MULTILINE)))
+    for path, names in [*((path, names.split()) for path, names in listed + promised), *BESIDE_THE_REFERENCE.items()]:
         if importlib.util.find_spec(path):
             module = importlib.import_module(path)
             for name in names or getattr(module, "__all__", None) or _defined_in(module):
-                yield from describe(f"{path}:{name}", getattr(module, name))
+                if hasattr(module, name):
+                    yield from describe(f"{path}:{name}", getattr(module, name))
 
 
 def _defined_in(module) -> list[str]:
@@ -131,7 +133,7 @@ def _flags() -> Iterator[str]:
                 importlib.import_module(path).main([])
         except _Parsed as parsed:
             yield from _of_parser(program, parsed.args[0])
-    options = importlib.import_module("txraft.tap").Options()
+    options = importlib.import_module("txraft.server.tap").Options()
     yield from (f"flag twistd raftcore --{name.rstrip('=')}" for name in options.longOpt)
     yield from (f"flag twistd raftcore -{letter}" for letter in options.shortOpt.replace(":", ""))
 

@@ -20,8 +20,8 @@ from decimal import Decimal
 
 import pytest
 import redis
-from processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
+from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from txraft.client import connect
 
 pytestmark = pytest.mark.process

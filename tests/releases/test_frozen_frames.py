@@ -8,11 +8,11 @@ import pathlib
 import pytest
 
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
-from txraft import codec
 from txraft._proto import raft_pb2
 from txraft.client import wire
 from txraft.core.log import LogSlice
-from txraft.framing import Splitter, frame
+from txraft.formats import codec
+from txraft.formats.framing import Splitter, frame
 
 FRAMES = json.loads((pathlib.Path(__file__).parent / "data/0.2/frames.json").read_text())
 BETWEEN_SERVERS = [

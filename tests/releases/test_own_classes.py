@@ -8,11 +8,11 @@ import re
 import pytest
 
 from txraft import interfaces
-from txraft.defaults import LogStoreDefaults, TransportDefaults, with_defaults
+from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.errors import NotLeader
 from txraft.node import RaftNode
-from txraft.testing import cluster as simulated
-from txraft.testing.cluster import Cluster
+from txraft.testing.world import cluster as simulated
+from txraft.testing.world.cluster import Cluster
 
 LISTS = pathlib.Path(__file__).parent / "surface"
 DEFAULTS = {"ITransport": TransportDefaults, "ILogStore": LogStoreDefaults}

@@ -7,8 +7,9 @@ import subprocess
 import urllib.request
 
 import pytest
-from processes import RAFTCTL, ROOT, TWISTD, free_ports, run, started, terminate, wait_until
-from real_servers import Writer, assert_all_is_there, three_servers
+
+from tests.support.processes import RAFTCTL, ROOT, TWISTD, free_ports, run, started, terminate, wait_until
+from tests.support.real_servers import Writer, assert_all_is_there, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -6,9 +6,9 @@ import pathlib
 import sys
 
 import pytest
-from processes import ROOT, run
 
 from tests.releases.surface import surface
+from tests.support.processes import ROOT, run
 
 LISTS = sorted((pathlib.Path(__file__).parent / "surface").glob("*.txt"))
 

@@ -21,8 +21,8 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from itertools import combinations
 
-from tests.core import core_text
 from tests.rig.cores import ELECTION_TICKS, SETTINGS, Cluster, Server
+from tests.support import core_text
 from txraft.core.change import Change, ChangeRefused, ChangeUnderWay
 
 ATTEMPTS = 6

@@ -17,18 +17,18 @@ from typing import cast
 
 import attrs
 
-from tests.core import core_text
-from txraft.codec import PROTOCOL_VERSION, Hello
-from txraft.core.invariants import ClusterInvariants, check_sent
+from tests.support import core_text
 from txraft.core.leader import Leader
 from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, HardState, Message
+from txraft.formats.codec import PROTOCOL_VERSION, Hello
 from txraft.interfaces import Identity, ITransport, Recovered, Snapshot
 from txraft.net.handshake import Registry
 from txraft.node.identity import first_membership, known_cluster_id
 from txraft.node.membership import contacts, contacts_key
 from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
+from txraft.testing.checks.invariants import ClusterInvariants, check_sent
 
 SETTINGS = replace(core_text.SETTINGS, catch_up_rounds=20)
 ELECTION_TICKS = SETTINGS.max_election_ticks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 
-from txraft.testing.disk import FakeDisk
+from txraft.testing.world.disk import FakeDisk
 
 
 def crashes(disk: FakeDisk, limit: int, rng: random.Random) -> Iterator[FakeDisk]:

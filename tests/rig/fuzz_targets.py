@@ -15,16 +15,16 @@ import msgspec
 from txraft import Machine, command, query
 from txraft.client import wire
 from txraft.errors import ProtocolError
-from txraft.framing import frame
-from txraft.kv import glob
-from txraft.kv.calls import CallRefused
-from txraft.kv.commands import COMMANDS, Kind, find_command
-from txraft.kv.connection import Limits, WrongRequest
-from txraft.kv.decimals import add_decimals
-from txraft.kv.machine import CORRUPT, KeyValueMachine
-from txraft.kv.resp import BrokenStream, Request, RequestSplitter, split_inline
-from txraft.kv.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
-from txraft.kv.versions import VERSION
+from txraft.formats.framing import frame
+from txraft.kv.server.connection import Limits, WrongRequest
+from txraft.kv.store import glob
+from txraft.kv.store.calls import CallRefused
+from txraft.kv.store.commands import COMMANDS, Kind, find_command
+from txraft.kv.store.decimals import add_decimals
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine
+from txraft.kv.store.resp import BrokenStream, Request, RequestSplitter, split_inline
+from txraft.kv.store.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
+from txraft.kv.store.versions import VERSION
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import UPGRADE

@@ -205,7 +205,7 @@ def _child(mutant: Mutant, seeds: int, quick: bool) -> int:
         return _run_test(mutant.test, finder)
     from twisted.logger import globalLogBeginner
 
-    from txraft.testing.profiles import ALL
+    from txraft.testing.faults.profiles import ALL
     from txraft.testing.simulation import run_seed
 
     if not finder.has_planted:

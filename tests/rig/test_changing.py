@@ -8,9 +8,9 @@ import subprocess
 import sys
 
 import pytest
-from seeds import seeds
 
 from tests.rig.changing import main, run_seed
+from tests.support.seeds import seeds
 from txraft.core.change import NoMajority, Reconfiguration
 
 ROOT = pathlib.Path(__file__).parents[2]

@@ -6,13 +6,13 @@ import contextlib
 import errno
 
 import pytest
-from snapshot_cases import encoded, meta
-from storage_cases import LOG, SNAPSHOTS, STATE, entries, run
-from storage_steps import CALL_STRIDE, SEEDS, SnapshotServer, big
 
+from tests.support.snapshot_cases import encoded, meta
+from tests.support.storage_cases import LOG, SNAPSHOTS, STATE, entries, run
+from tests.support.storage_steps import CALL_STRIDE, SEEDS, SnapshotServer, big
 from txraft.core.messages import HardState
 from txraft.errors import NoSpace, StorageError
-from txraft.testing.disk import Halted
+from txraft.testing.world.disk import Halted
 
 
 def history(server):

@@ -8,54 +8,17 @@ TXRAFT_TEST_STATES=5000, this file looks at up to 5000 disks for each call, whic
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
-from typing import Any
 
-import attrs
 import pytest
-from storage_steps import CALL_STRIDE, STATES_PER_CALL, STEPS, Step
 
-from tests.rig.crashes import crashes
-from txraft.testing.disk import FakeDisk
+from tests.support.crash_states import states_of
+from tests.support.storage_steps import CALL_STRIDE, STATES_PER_CALL, STEPS
 
 SECOND_CRASHES = max(6, STATES_PER_CALL // 20)
 """For about so many disks of each step, crash again in the calls of the next start."""
 
 CALLS = 1 << 20 if CALL_STRIDE == 1 else 15
 """The second crash is tried in about so many calls of a long start: in every one with `pytest --long`."""
-
-
-@attrs.frozen
-class State:
-    """A disk after a crash in call number `point`, and the server that had it."""
-
-    point: int
-    server: Any
-    disk: FakeDisk
-
-    def started(self) -> Any:
-        """Return a server with the same acknowledged state and a copy of this disk. Not yet open."""
-        server = type(self.server)(disk=self.disk.copy())
-        server.acknowledged, server.attempted = self.server.acknowledged, self.server.attempted
-        return server
-
-
-def states_of(step: Step) -> Iterator[State]:
-    """Yield each possible disk once. The last `point` is after the last call."""
-    server, rng = step.prepared(), random.Random(1)
-    before = server.disk.calls.total()
-    step.work(server)
-    seen = set()
-    for point in range(1, server.disk.calls.total() - before + 2):
-        server = step.prepared()
-        server.disk.halt_at(point)
-        step.cut_short(server)
-        promised = repr((server.acknowledged, server.attempted))
-        for disk in crashes(server.disk, STATES_PER_CALL, rng):
-            key = hash((promised, *((path, disk.read_file(path)) for path in disk.file_names())))
-            if key not in seen:
-                seen.add(key)
-                yield State(point, server, disk)
 
 
 @pytest.mark.parametrize("name", STEPS)

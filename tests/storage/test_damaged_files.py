@@ -11,9 +11,9 @@ import random
 from collections import Counter
 
 import pytest
-from storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE
-from storage_steps import STRIDE, SnapshotServer, big
 
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE
+from tests.support.storage_steps import STRIDE, SnapshotServer, big
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.storage.recovery import segment_path

@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 
 import pytest
-from snapshot_cases import meta
-from storage_cases import DATA_DIR, LOG, SNAPSHOTS, Server, found, run
 
+from tests.support.snapshot_cases import meta
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, Server, found, run
 from txraft.core.messages import HardState
 from txraft.errors import NoSpace, StorageError
 

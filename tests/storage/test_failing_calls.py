@@ -10,9 +10,9 @@ import errno
 import random
 
 import pytest
-from storage_cases import with_each_call_failing
-from storage_steps import STEPS, STRIDE, SnapshotServer
 
+from tests.support.storage_cases import with_each_call_failing
+from tests.support.storage_steps import STEPS, STRIDE, SnapshotServer
 from txraft.errors import StorageError
 
 

@@ -16,7 +16,7 @@ from zope.interface.verify import verifyObject
 
 from txraft.errors import NoSpace, StorageError
 from txraft.storage.files import FileSystem, IFileSystem, storage_error
-from txraft.testing.disk import FakeDisk, Halted
+from txraft.testing.world.disk import FakeDisk, Halted
 
 FILES = FileSystem()
 ROOT = pathlib.Path(__file__).parents[2]

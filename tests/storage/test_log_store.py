@@ -8,21 +8,21 @@ import random
 
 import attrs
 import pytest
-from storage_cases import DATA_DIR, HISTORY, LOG, STATE, Server, allowed, found, replaced, run
 from twisted.internet.task import Clock
 from twisted.logger import LogLevel
 from zope.interface.verify import verifyObject
 
-from txraft import codec
+from tests.support.storage_cases import DATA_DIR, HISTORY, LOG, STATE, Server, allowed, found, replaced, run
 from txraft.core.messages import HardState
 from txraft.errors import NoSpace, StorageError
+from txraft.formats import codec
 from txraft.interfaces import ILogStore
 from txraft.storage.files import FileSystem, IFileSystem
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.storage.writer import IWriter
-from txraft.testing.disk import FakeDisk, Halted
-from txraft.testing.writer import FakeWriter
+from txraft.testing.world.disk import FakeDisk, Halted
+from txraft.testing.world.writer import FakeWriter
 
 SEEDS = range(4)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from snapshot_cases import encoded, meta
-from storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, run
-from storage_steps import SnapshotServer
 
+from tests.support.snapshot_cases import encoded, meta
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, run
+from tests.support.storage_steps import SnapshotServer
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState

@@ -19,16 +19,16 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from txraft.kv.machine import GET_PREFIX, KeyValueMachine, pack_increment, pack_set
+from txraft.kv.store.machine import GET_PREFIX, KeyValueMachine, pack_increment, pack_set
 from txraft.node import RaftNode
 from txraft.node.settings import NodeSettings
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer
 from txraft.storage.store import LogStore
-from txraft.testing.clock import SimulatedClock
-from txraft.testing.network import Network
-from txraft.testing.writer import FakeWriter
+from txraft.testing.world.clock import SimulatedClock
+from txraft.testing.world.network import Network
+from txraft.testing.world.writer import FakeWriter
 
 DATA = pathlib.Path(__file__).parent / "data"
 SERVERS = {"s1": "127.0.0.1:21131", "s2": "127.0.0.1:21132", "s3": "127.0.0.1:21133"}

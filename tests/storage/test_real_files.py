@@ -14,11 +14,11 @@ import shutil
 import subprocess
 
 import pytest
-from real_disk import ERRORS, Kernel, RealDisk
-from storage_cases import with_each_call_failing
-from storage_steps import STEPS, STRIDE
-from test_crash_states import states_of
 
+from tests.support.crash_states import states_of
+from tests.support.real_disk import ERRORS, Kernel, RealDisk
+from tests.support.storage_cases import with_each_call_failing
+from tests.support.storage_steps import STEPS, STRIDE
 from txraft.errors import StorageError
 from txraft.storage import files
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 
 import pytest
-from snapshot_cases import CHUNKS, encoded, meta
 
-from txraft.framing import frame
+from tests.support.snapshot_cases import CHUNKS, encoded, meta
+from txraft.formats.framing import frame
 from txraft.storage import snapshot_file as layout
 from txraft.storage.snapshot_file import BadSnapshot, Decoder, Encoder, OtherFormat
 

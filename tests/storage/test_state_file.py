@@ -11,7 +11,7 @@ from txraft.errors import StorageError
 from txraft.interfaces import Identity
 from txraft.storage.files import Syncs
 from txraft.storage.state_file import StateFile
-from txraft.testing.disk import FakeDisk, Halted
+from txraft.testing.world.disk import FakeDisk, Halted
 
 PATH = "/core_map"
 OLD = (Identity("c", "s1", 2**64 - 1), HardState(3, "s2"))

@@ -10,10 +10,10 @@ import os
 import re
 
 import pytest
-from snapshot_cases import encoded, meta
-from storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, Server, entries, run
-from storage_steps import SnapshotServer, big
 
+from tests.support.snapshot_cases import encoded, meta
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, Server, entries, run
+from tests.support.storage_steps import SnapshotServer, big
 from txraft.admin.cli import log_reader
 from txraft.admin.cli.log_reader import Reader
 from txraft.admin.cli.raftctl import main
@@ -22,11 +22,11 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import Op
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import Op
 from txraft.storage.files import FileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer
-from txraft.testing.disk import Halted
+from txraft.testing.world.disk import Halted
 
 PATHS = Paths(DATA_DIR, LOG, STATE, SNAPSHOTS)
 

@@ -6,16 +6,16 @@ import contextlib
 import random
 
 import pytest
-from storage_cases import entries, run
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft import codec
+from tests.support.storage_cases import entries, run
 from txraft.errors import DamagedLog, StorageError
+from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import Syncs
 from txraft.storage.segment import BadHeader, SegmentHeader
 from txraft.storage.wal import WriteAheadLog
-from txraft.testing.disk import FakeDisk
+from txraft.testing.world.disk import FakeDisk
 
 LOG = "/log"
 SPARE = "/log.next.tmp"

@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
-from storage_cases import entries, run
 
+from tests.support.storage_cases import entries, run
 from txraft.errors import DamagedLog
 from txraft.storage import segment as layout
 from txraft.storage.files import Syncs
 from txraft.storage.recovery import replay, segment_path
 from txraft.storage.wal import WriteAheadLog
-from txraft.testing.disk import FakeDisk
+from txraft.testing.world.disk import FakeDisk
 
 LOG = "/log"
 SEGMENT_BYTES = 1536

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from txraft.storage.writer import IWriter, WriterThread
-from txraft.testing.writer import FakeWriter
+from txraft.testing.world.writer import FakeWriter
 
 DEADLINE_S = 60
 

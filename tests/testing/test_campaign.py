@@ -8,7 +8,7 @@ import pytest
 
 from txraft.testing.campaign import Failure, Totals, run_seeds
 from txraft.testing.coverage import missing
-from txraft.testing.profiles import PROFILES
+from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.simulation import Options
 
 SEEDS = dict.fromkeys(PROFILES, 60) | {"calm": 15, "laggards": 30}

@@ -17,12 +17,12 @@ from txraft.core.messages import AppendEntries, PreVote, Refusal, RefusalReason,
 from txraft.core.raft import STRANGER_TIMEOUTS, Raft
 from txraft.core.role import Role
 from txraft.errors import OutcomeUnknown
-from txraft.testing.cluster import Cluster
 from txraft.testing.coverage import EVERYTHING, missing
 from txraft.testing.coverage.catalogue import IN_PART, OUTSIDE, SITUATIONS
 from txraft.testing.coverage.cells import CELLS, IMPOSSIBLE, OUTCOMES, ROLES
 from txraft.testing.coverage.watch import Coverage
 from txraft.testing.simulation import Options, Simulation
+from txraft.testing.world.cluster import Cluster
 
 ROOT = pathlib.Path(__file__).parents[2]
 

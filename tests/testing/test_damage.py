@@ -6,14 +6,14 @@ import random
 
 import pytest
 
-from txraft.core.invariants import InvariantBroken
 from txraft.errors import StorageError
 from txraft.node.pending import Proposals
 from txraft.storage.store import LogStore
-from txraft.testing.cluster import Cluster
-from txraft.testing.damage import STATE_FILE, Damage
-from txraft.testing.schedule import Action
+from txraft.testing.checks.invariants import InvariantBroken
+from txraft.testing.faults.damage import STATE_FILE, Damage
+from txraft.testing.faults.schedule import Action
 from txraft.testing.simulation import Options, Simulation
+from txraft.testing.world.cluster import Cluster
 
 LOG_FILE = "/data/raft.log.0000000000000001"
 

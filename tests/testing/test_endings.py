@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from txraft.core.errors import InvariantBroken
-from txraft.testing.schedule import parse_schedule
+from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.shrinking import failure_of
 from txraft.testing.simulation import Options, Simulation
-from txraft.testing.transfers import CHUNK_BYTES
+from txraft.testing.world.transfers import CHUNK_BYTES
 
 
 def writes(count: int, first_ms: int) -> list[str]:

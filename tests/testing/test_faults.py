@@ -12,16 +12,16 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.defer import Deferred, succeed
 
-from txraft.codec import decode_message, encode_message
 from txraft.core.change import Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.messages import RequestVoteResponse
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk
-from txraft.testing.faults import Faults
-from txraft.testing.open_requests import OpenRequests
-from txraft.testing.registers import RegisterClients
-from txraft.testing.schedule import Action
+from txraft.formats.codec import decode_message, encode_message
+from txraft.testing.checks.open_requests import OpenRequests
+from txraft.testing.faults.kinds import Faults
+from txraft.testing.faults.schedule import Action
+from txraft.testing.workloads.registers import RegisterClients
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
 
 
 def running_cluster() -> tuple[Cluster, Faults, str]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from core_text import SETTINGS, append_entries, flush, make_server
 
-from txraft.testing.cluster import Cluster
-from txraft.testing.forgetting import Forgetting
+from tests.support.core_text import SETTINGS, append_entries, flush, make_server
+from txraft.testing.checks.compaction import Forgetting
+from txraft.testing.world.cluster import Cluster
 
 
 @pytest.mark.parametrize(("max_kept_bytes", "base_index"), [(100, 1), (18, 1), (17, 2), (8, 3)])

@@ -6,7 +6,7 @@ import pytest
 
 from txraft.core.errors import InvariantBroken
 from txraft.node.identity import Belonging
-from txraft.testing.schedule import parse_schedule
+from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 
 LONE_FOUNDER_IS_WIPED = (

@@ -6,7 +6,7 @@ import json
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.testing.history import HistoryRecorder, Operation, from_json_lines, to_json_lines
+from txraft.testing.checks.history import HistoryRecorder, Operation, from_json_lines, to_json_lines
 
 ALL_BYTES = bytes(range(256))
 

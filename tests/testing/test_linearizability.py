@@ -15,9 +15,16 @@ from typing import Any
 import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.testing.history import Operation
-from txraft.testing.linearizability import Linearizable, Model, NotLinearizable, Undecided, check, require_linearizable
-from txraft.testing.models import AppendList, Counter, Register
+from txraft.testing.checks.history import Operation
+from txraft.testing.checks.linearizability import (
+    Linearizable,
+    Model,
+    NotLinearizable,
+    Undecided,
+    check,
+    require_linearizable,
+)
+from txraft.testing.checks.models import AppendList, Counter, Register
 
 RESULTS = {"true": True, "false": False, '""': b""}
 

@@ -9,9 +9,9 @@ import pytest
 from txraft.core.change import Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
-from txraft.testing.operators import check_made
-from txraft.testing.schedule import parse_schedule
+from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
+from txraft.testing.workloads.operators import check_made
 
 # Not the profile `removals`: there, a founder may start late, and changes have to wait for it.
 CALM = Options(seed=3, profile="members", size=3, ending="safety", timing=0, limits=0, spares=1)

@@ -9,10 +9,10 @@ import pytest
 from txraft.core.errors import InvariantBroken
 from txraft.interfaces import Snapshot
 from txraft.node.snapshot_transfer import Incoming
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk
-from txraft.testing.network import Network
-from txraft.testing.snapshot_faults import SNAPSHOTS
+from txraft.testing.faults.snapshots import SNAPSHOTS
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
+from txraft.testing.world.network import Network
 
 DATA = b"x" * 100
 

@@ -10,7 +10,7 @@ from txraft.core.errors import InvariantBroken
 from txraft.errors import OutcomeUnknown
 from txraft.storage.store import LogStore
 from txraft.storage.wal import WriteAheadLog
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 
 
 def alone(**settings: Any) -> tuple[Cluster, str]:

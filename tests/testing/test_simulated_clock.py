@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from txraft.testing.clock import ProcessClock, SimulatedClock
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.clock import ProcessClock, SimulatedClock
+from txraft.testing.world.cluster import Cluster
 
 
 def run_all(clock: SimulatedClock) -> None:

@@ -10,17 +10,17 @@ import sys
 from typing import Any
 
 import pytest
-from processes import ROOT, environment
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.processes import ROOT, environment
 from txraft.errors import ConfigError
 from txraft.testing import MachineBroken, StateDiverged, replay, simulate
-from txraft.testing.machines import find_simulated
-from txraft.testing.profiles import profile_of
-from txraft.testing.replicas import Chronicle, Replica, show, where_they_differ
+from txraft.testing.checks.replicas import Chronicle, Replica, show, where_they_differ
+from txraft.testing.faults.profiles import profile_of
 from txraft.testing.running import command_line
 from txraft.testing.shrinking import parse_script, script
 from txraft.testing.simulation import Options, Simulation, run_options
+from txraft.testing.workloads.machines import find_simulated
 
 EXAMPLES = ROOT / "examples"
 
@@ -28,7 +28,7 @@ EXAMPLES = ROOT / "examples"
 def caught(name: str, seeds: int = 12, **more: Any) -> MachineBroken:
     """Return the error for a machine of `broken_machines`."""
     with pytest.raises(MachineBroken) as found:
-        simulate(f"broken_machines:{name}", seeds=seeds, **more)
+        simulate(f"tests.support.broken_machines:{name}", seeds=seeds, **more)
     return found.value
 
 
@@ -39,7 +39,7 @@ def diverged(name: str, **more: int) -> StateDiverged:
 
 
 def test_a_sound_machine_passes():
-    totals = simulate("broken_machines:sound", first_seed=2, seeds=4)
+    totals = simulate("tests.support.broken_machines:sound", first_seed=2, seeds=4)
     assert (totals.seeds, totals.violations) == (4, 0)
     assert totals.outcomes["answered"] > 150
 
@@ -69,7 +69,7 @@ def test_the_order_of_a_set_is_caught_whatever_the_hash_seed_of_this_process():
     error = diverged("set_order")
     assert error.command == b"pick"
     assert re.fullmatch(r"a replica with PYTHONHASHSEED=[12] TZ=UTC[-+]1[13]", error.replicas[1])
-    program = "from txraft.testing import simulate; simulate('broken_machines:set_order', seeds=12)"
+    program = "from txraft.testing import simulate; simulate('tests.support.broken_machines:set_order', seeds=12)"
     for hash_seed in ("1", "2"):
         variables = environment(ROOT / "tests" / "testing") | {"PYTHONHASHSEED": hash_seed}
         run = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True)
@@ -135,7 +135,7 @@ def test_a_failure_names_the_command_that_repeats_it():
     line = str(caught("raises")).splitlines()[-1].split(": ", 1)[1]
     seed = re.search(r"--seed (\d+)", line)
     assert seed is not None
-    assert line == f"raftctl simulate --seed {seed[1]} --machine broken_machines:raises"
+    assert line == f"raftctl simulate --seed {seed[1]} --machine tests.support.broken_machines:raises"
     other = next(seed for seed in range(100) if profile_of(seed) != "calm")
     options = Options.expand(other, "calm", "m:p", (("m_a", "b c"),))
     assert command_line(options) == f"raftctl simulate --seed {other} --profile calm --machine m:p --option 'm_a=b c'"
@@ -147,25 +147,27 @@ def test_a_script_names_the_machine_and_its_options():
 
 
 def test_the_same_seed_gives_the_same_run():
-    options = Options.expand(3, machine="broken_machines:sound")
+    options = Options.expand(3, machine="tests.support.broken_machines:sound")
     assert run_options(options).digest == run_options(options).digest
 
 
 def test_a_machine_that_cannot_be_simulated_is_refused_with_the_reason(monkeypatch):
     with pytest.raises(ConfigError, match="state_machine=nothing is not installed; use kv"):
         simulate("nothing")
-    monkeypatch.setattr("broken_machines.sound", find_simulated.__class__)
-    with pytest.raises(ConfigError, match="broken_machines:sound is not a plugin"):
-        simulate("broken_machines:sound")
+    monkeypatch.setattr("tests.support.broken_machines.sound", find_simulated.__class__)
+    with pytest.raises(ConfigError, match=r"tests\.support\.broken_machines:sound is not a plugin"):
+        simulate("tests.support.broken_machines:sound")
     with pytest.raises(ConfigError, match="unknown key kv_prot"):
         simulate("kv", options={"kv_prot": "1"})
-    with pytest.raises(ConfigError, match="broken_machines:unable cannot be simulated, see ISimulatedPlugin"):
-        simulate("broken_machines:unable")
+    with pytest.raises(
+        ConfigError, match=r"tests\.support\.broken_machines:unable cannot be simulated, see ISimulatedPlugin"
+    ):
+        simulate("tests.support.broken_machines:unable")
 
 
 def test_lost_and_repeated_commands_and_stale_answers_are_found():
     """These checks never fail in a working cluster."""
-    simulation = Simulation(Options.expand(0, machine="broken_machines:sound"))
+    simulation = Simulation(Options.expand(0, machine="tests.support.broken_machines:sound"))
     workload = simulation.workload
     simulation.run()
     [machine] = {simulation.cluster.servers["s1"].machine}
@@ -186,7 +188,7 @@ def test_lost_and_repeated_commands_and_stale_answers_are_found():
 
 class ReplicaTests(SynchronousTestCase):
     def replica(self, splits: bool) -> tuple[Replica, list[int]]:
-        find = find_simulated("broken_machines:sound", {})
+        find = find_simulated("tests.support.broken_machines:sound", {})
         machine = find.build({})
         sizes: list[int] = []
         apply = machine.apply
@@ -254,7 +256,7 @@ from txraft.testing import simulate
 
 
 def test_bank():
-    simulate("broken_machines:{name}", seeds=1)
+    simulate("tests.support.broken_machines:{name}", seeds=1)
 """
 
 FOR_TRIAL = """\
@@ -264,7 +266,7 @@ from txraft.testing import simulate
 
 class Tests(SynchronousTestCase):
     def test_bank(self):
-        simulate("broken_machines:{name}", seeds=1)
+        simulate("tests.support.broken_machines:{name}", seeds=1)
 """
 
 
@@ -282,9 +284,9 @@ def test_a_short_test_passes_and_fails(tmp_path, runner, text):
 
 def test_replay_runs_a_script(tmp_path):
     path = tmp_path / "script.txt"
-    path.write_text(script(Options.expand(1, machine="broken_machines:sound"), [], "why"))
+    path.write_text(script(Options.expand(1, machine="tests.support.broken_machines:sound"), [], "why"))
     replay(path)
-    simulation = Simulation(Options.expand(2, "calm", "broken_machines:raises"))
+    simulation = Simulation(Options.expand(2, "calm", "tests.support.broken_machines:raises"))
     path.write_text(script(simulation.options, simulation.schedule, "why"))
     with pytest.raises(MachineBroken):
         replay(path)

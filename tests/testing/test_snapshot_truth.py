@@ -12,12 +12,12 @@ from txraft.core.errors import InvariantBroken
 from txraft.errors import ChildFailed
 from txraft.interfaces import SnapshotWay
 from txraft.storage import snapshot_file, snapshots
-from txraft.testing.cluster import Cluster
-from txraft.testing.disk import FakeDisk
-from txraft.testing.forker import FakeForker
-from txraft.testing.machine_truth import Witness
-from txraft.testing.registers import RegisterMachine
-from txraft.testing.snapshot_faults import SNAPSHOTS, SnapshotFaults
+from txraft.testing.checks.machine_truth import Witness
+from txraft.testing.faults.snapshots import SNAPSHOTS, SnapshotFaults
+from txraft.testing.workloads.registers import RegisterMachine
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
+from txraft.testing.world.forker import FakeForker
 
 
 def working(count: int = 10, **settings: Any) -> tuple[Cluster, str]:

@@ -9,7 +9,8 @@ import subprocess
 import sys
 
 import pytest
-from processes import ROOT
+
+from tests.support.processes import ROOT
 
 CLIENT = """
 from collections.abc import Callable

@@ -4,7 +4,7 @@ from decimal import Decimal
 
 from txraft import Machine, command
 from txraft.errors import SessionShared
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 

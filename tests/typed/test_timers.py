@@ -7,7 +7,7 @@ from datetime import timedelta
 from twisted.logger import capturedLogs
 
 from txraft import Machine, command, query
-from txraft.testing.cluster import Cluster
+from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 

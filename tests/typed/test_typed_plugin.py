@@ -26,8 +26,8 @@ from txraft.config.plugins import find_state_machine, id_of
 from txraft.errors import ConfigError
 from txraft.testing import MachineBroken, StateDiverged, simulate
 from txraft.testing.campaign import run_seeds
-from txraft.testing.machines import find_simulated
 from txraft.testing.simulation import Options
+from txraft.testing.workloads.machines import find_simulated
 from txraft.typed.calls import signature_of
 from txraft.typed.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin

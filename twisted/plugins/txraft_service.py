@@ -7,7 +7,7 @@ from twisted.application.service import ServiceMaker
 
 
 class Raftcore(ServiceMaker):
-    """Ignores SIGHUP and SIGUSR1, which would end the process, until `txraft.signals` handles them."""
+    """Ignores SIGHUP and SIGUSR1, which would end the process, until `txraft.server.signals` handles them."""
 
     @property
     def options(self) -> Any:
@@ -17,4 +17,4 @@ class Raftcore(ServiceMaker):
         return super().options
 
 
-raftcore = Raftcore("txraft", "txraft.tap", "A server of a Raft cluster.", "raftcore")
+raftcore = Raftcore("txraft", "txraft.server.tap", "A server of a Raft cluster.", "raftcore")

@@ -40,10 +40,10 @@ from txraft.admin.problems import (
     as_sentence,
     problem_of,
 )
+from txraft.compat.renamed import also_takes
 from txraft.errors import NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
 from txraft.net.tcp import tune, why_lost, why_not_connected
-from txraft.renamed import also_takes
 
 Answer = dict[str, Any]
 """A JSON object."""

@@ -30,8 +30,8 @@ from txraft.node import MemberStatus, RaftNode
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.membership import ChangePlan, Constitution, already_so
 from txraft.node.snapshots import HeldSnapshot
-from txraft.passwords import PasswordHash, check_user
-from txraft.users import DEFAULT, ChangeKind, User, UserChange
+from txraft.sessions.passwords import PasswordHash, check_user
+from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
 
 Answer = dict[str, Any]
 
@@ -318,7 +318,8 @@ class Operations:
         """
         Add a user. Fires like `users` when that is committed. Fails like `Logins.change`, or with `BadRequest`.
 
-        :param password: a hash from `txraft.passwords`. Only the user `default` can do without, with an empty one.
+        :param password: a hash from `txraft.sessions.passwords`. Only the user `default` can do without, with an empty
+        one.
         """
         return self._change_user(UserChange.adding(User(name, password, may_write, prefix.encode(), may_run_scripts)))
 

@@ -8,7 +8,7 @@ import stat
 from contextlib import suppress
 
 from txraft.errors import ConfigError
-from txraft.text import decode
+from txraft.util.text import decode
 
 _MAX_BYTES = 1 << 20
 

@@ -1,8 +1,8 @@
 """
 What a client and a server say to each other, on the port for typed state machines.
 
-Each message is one frame (`txraft.framing`) with a msgpack array. Its first item is the message's type. Many messages
-may travel in one frame, as `Requests` or `Replies`, if both sides know that: an earlier version doesn't.
+Each message is one frame (`txraft.formats.framing`) with a msgpack array. Its first item is the message's type. Many
+messages may travel in one frame, as `Requests` or `Replies`, if both sides know that: an earlier version doesn't.
 
 The client first says `Hello`, and may repeat it at any time. It numbers its other requests, and may send many of them
 before the first reply. Replies may come in any order.
@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, cast
 import msgspec
 
 from txraft.errors import ProtocolError
-from txraft.framing import FramingError, Splitter, frame
+from txraft.formats.framing import FramingError, Splitter, frame
 
 VERSION = 1
 DEFAULT_PORT = 29921

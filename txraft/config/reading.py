@@ -32,7 +32,7 @@ from txraft.net.addresses import (
     look_up,
     parse_address,
 )
-from txraft.text import decode
+from txraft.util.text import decode
 
 ENVELOPE_BYTES = 4096
 """A message may be longer than the commands in it by this much."""

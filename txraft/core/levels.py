@@ -2,7 +2,8 @@
 Feature levels: which entries, fields and formats a release of txraft understands.
 
 A cluster is upgraded server by server. So whatever a release adds to the log, to snapshots or to messages begins only
-when all members have its level. Each server states its level in the handshake. `txraft.node.upgrades` has the rule.
+when all members have its level. Each server states its level in the handshake. `txraft.node.peer_versions` has the
+rule.
 """
 
 from __future__ import annotations

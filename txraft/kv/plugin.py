@@ -15,8 +15,8 @@ from zope.interface import implementer
 
 from txraft.errors import ConfigError
 from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin, ITextPlugin
-from txraft.kv.fields import pack_fields
-from txraft.kv.machine import (
+from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.machine import (
     KeyValueMachine,
     Op,
     Query,
@@ -30,8 +30,8 @@ from txraft.kv.machine import (
     pack_set_with,
     pack_transaction,
 )
-from txraft.kv.values import MAX_INTEGER
-from txraft.kv.versions import VERSION
+from txraft.kv.store.values import MAX_INTEGER
+from txraft.kv.store.versions import VERSION
 
 if TYPE_CHECKING:
     from txraft.kv.options import KeyValueOptions
@@ -59,10 +59,10 @@ class KeyValuePlugin:
         from twisted.internet.interfaces import IReactorTime
         from twisted.internet.threads import deferToThreadPool
 
-        from txraft.kv.connection import Context, Limits
-        from txraft.kv.server import Bounds
-        from txraft.kv.service import KeyValueFactory, KeyValueService
-        from txraft.kv.upkeep import Upkeep
+        from txraft.kv.server.connection import Context, Limits
+        from txraft.kv.server.protocol import Bounds
+        from txraft.kv.server.service import KeyValueFactory, KeyValueService
+        from txraft.kv.server.upkeep import Upkeep
         from txraft.node.logins import Logins
 
         parsed = self._parse(options)
@@ -96,10 +96,10 @@ class KeyValuePlugin:
 
     def command_from_text(self, text: str, options: dict[str, str]) -> bytes:
         """Return the command for `set KEY VALUE` or `del KEY`, as telnet clients type it."""
-        from txraft.kv.commands import Kind
-        from txraft.kv.connection import Limits, WrongRequest
-        from txraft.kv.resp import INVALID
-        from txraft.kv.server import parse_plain_line
+        from txraft.kv.server.connection import Limits, WrongRequest
+        from txraft.kv.server.protocol import parse_plain_line
+        from txraft.kv.store.commands import Kind
+        from txraft.kv.store.resp import INVALID
 
         parsed = self._parse(options)
         try:

@@ -7,7 +7,7 @@ import ssl
 from functools import partial
 from typing import Any
 
-from txraft.watched import Watched
+from txraft.util.watched import Watched
 
 _PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
 """The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""

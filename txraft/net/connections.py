@@ -13,9 +13,9 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from txraft.codec import Hello, decode_hello
 from txraft.errors import ProtocolError
-from txraft.framing import FrameTooLong, FramingError, Splitter
+from txraft.formats.codec import Hello, decode_hello
+from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
 from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, tune, why_lost
 

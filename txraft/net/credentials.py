@@ -22,7 +22,7 @@ from OpenSSL import SSL, crypto
 from txraft.net.certificates import is_by_raftctl, names_in, server_ids_in
 from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.refused import FILE, read_refused, refused_name
-from txraft.text import decode
+from txraft.util.text import decode
 
 Check = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
 """Judges a certificate of the other side. Also gets OpenSSL's error, the depth in the chain, and OpenSSL's verdict."""

@@ -11,12 +11,12 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from txraft import __version__
-from txraft.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
 from txraft.core.cluster_id import has_epoch, may_be_one, name_of, recoveries
 from txraft.core.levels import CURRENT, Level, stated_level
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Contact
-from txraft.framing import frame
+from txraft.formats.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
+from txraft.formats.framing import frame
 from txraft.interfaces import Addresses, Identity, Timing
 
 MAX_HELLO_BYTES = 4096

@@ -30,12 +30,12 @@ from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txraft.codec import ConnectionRole, Hello, decode_message, encode_message
 from txraft.core.levels import Level
 from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, ClientMessage, Message
 from txraft.errors import ProtocolError
-from txraft.framing import frame
+from txraft.formats.codec import ConnectionRole, Hello, decode_message, encode_message
+from txraft.formats.framing import frame
 from txraft.interfaces import CONNECTING, REFUSED, Addresses, Identity, ISnapshotReader, ITransport, Snapshot, Timing
 from txraft.net.connections import Link, LinkLogger, dial, retry_delays
 from txraft.net.handshake import (

@@ -19,7 +19,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txraft.codec import (
+from txraft.errors import ProtocolError, TransferFailed, TxraftError
+from txraft.formats.codec import (
     ConnectionRole,
     Hello,
     SnapshotData,
@@ -29,8 +30,7 @@ from txraft.codec import (
     decode_snapshot_frame,
     encode_snapshot_frame,
 )
-from txraft.errors import ProtocolError, TransferFailed, TxraftError
-from txraft.framing import frame
+from txraft.formats.framing import frame
 from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotTransfer, Snapshot
 from txraft.net.connections import Link, LinkLogger, dial, retry_delays
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_SENTENCE, Registry, quoted, wrong_server

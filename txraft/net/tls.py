@@ -39,7 +39,7 @@ from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
 from txraft.net.refused import refused_name
 from txraft.net.tcp import TLS_HANDSHAKE, certificate_of
-from txraft.watched import Watched
+from txraft.util.watched import Watched
 
 __all__ = ["Credentials", "Tls", "client_credentials", "client_endpoints", "read_credentials"]
 

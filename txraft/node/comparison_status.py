@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from txraft.comparisons import Findings, Point, Report, Round
+from txraft.sessions.comparisons import Findings, Point, Report, Round
 
 EQUAL, DIFFERS, NOT_CHECKED = "equal", "differs", "not checked"
 

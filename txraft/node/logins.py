@@ -29,8 +29,8 @@ from twisted.python.failure import Failure
 
 from txraft.core.levels import Level
 from txraft.errors import UserRefused
-from txraft.passwords import MAX_PASSWORD_BYTES, PasswordHash
-from txraft.users import ChangeKind, User, UserChange
+from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
+from txraft.sessions.users import ChangeKind, User, UserChange
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

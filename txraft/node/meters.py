@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from txraft.errors import OutcomeUnknown
-from txraft.histogram import Histogram
+from txraft.util.histogram import Histogram
 
 
 class Meters:

@@ -23,7 +23,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.clock import use_monotonic_clock
+from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.core.change import Change
 from txraft.core.errors import InvalidMessage, TwoHistories, UncommittedFull
 from txraft.core.leader import Leader
@@ -32,7 +32,6 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun, Log
 from txraft.core.membership import Contact, Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, RaftSettings
-from txraft.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.errors import (
     NOTHING_DONE,
     CommandTooLarge,
@@ -56,6 +55,7 @@ from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
 from txraft.node.identity import Belonging, without_stored_wish
 from txraft.node.logins import Logins
+from txraft.node.machine_timers import check_timer
 from txraft.node.membership import (
     ChangePlan,
     PendingChanges,
@@ -65,6 +65,7 @@ from txraft.node.membership import (
 )
 from txraft.node.meters import Meters
 from txraft.node.peer_disks import PeerDisks
+from txraft.node.peer_versions import Upgrades
 from txraft.node.pending import Proposals, Reads
 from txraft.node.reason import Check, Reason
 from txraft.node.replicas import Replicas
@@ -74,11 +75,10 @@ from txraft.node.slow_leader import SlowLeader
 from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import Applier, State
 from txraft.node.status import NodeStatus, Phase, describe, reasons_of
-from txraft.node.timer import check_timer
 from txraft.node.timing import TimingLog
-from txraft.node.upgrades import Upgrades
 from txraft.node.watches import Watches
-from txraft.sessions import Opening, SessionCommand, SessionTable
+from txraft.sessions.table import Opening, SessionCommand, SessionTable
+from txraft.util.clock import use_monotonic_clock
 
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
@@ -234,7 +234,7 @@ class RaftNode(Service):
         Fails like `propose`, and with:
 
         - `SessionExpired`: open another session.
-        - `AnswerNotKept`: the result can't be had any more. See `txraft.results`.
+        - `AnswerNotKept`: the result can't be had any more. See `txraft.sessions.results`.
         - `Overloaded`, if `sequence` is `max_session_answers` or more ahead of `lowest`.
 
         :param lowest: the lowest sequence whose answer the client still wants, from 1 to `sequence`.

@@ -1,5 +1,5 @@
 """
-Replaces the state of a server that differs by a snapshot of the leader's. See `txraft.comparisons.Rebuild`.
+Replaces the state of a server that differs by a snapshot of the leader's. See `txraft.sessions.comparisons.Rebuild`.
 
 The server keeps its log, its term and its vote, so it counts for the quorum all the time. Only its state changes:
 

@@ -1,5 +1,5 @@
 """
-One server's part in the comparison of replicas. `txraft.comparisons` has the entries and the verdict.
+One server's part in the comparison of replicas. `txraft.sessions.comparisons` has the entries and the verdict.
 
 The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
@@ -16,7 +16,6 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind, EntryRun
@@ -29,6 +28,7 @@ from txraft.node.forking import IForker
 from txraft.node.reason import Reason
 from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.state import State
+from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -15,7 +15,6 @@ from typing import Any
 from twisted.internet.defer import Deferred, inlineCallbacks
 from twisted.internet.interfaces import IReactorTime
 
-from txraft.comparisons import Point
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
@@ -30,8 +29,9 @@ from txraft.interfaces import (
 )
 from txraft.node.pending import Proposals
 from txraft.node.replay_watch import ReplayWatch
-from txraft.sessions import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
-from txraft.users import UserChange
+from txraft.sessions.comparisons import Point
+from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
+from txraft.sessions.users import UserChange
 
 MAX_CHUNK = 4096
 """The most commands that the state machine gets in one call. A slow machine gets fewer."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from txraft import __version__
+from txraft.compat.renamed import also_takes
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -17,7 +18,6 @@ from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.why import reasons
-from txraft.renamed import also_takes
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -16,7 +16,7 @@ import attrs
 from zope.interface import Interface, implementer
 
 from txraft.errors import NoSpace, StorageError
-from txraft.histogram import Histogram
+from txraft.util.histogram import Histogram
 
 
 class IFileSystem(Interface):

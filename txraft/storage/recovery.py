@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterator, Sequence
 import attrs
 from twisted.logger import Logger
 
-from txraft import codec
 from txraft.core.log import EntryRun
 from txraft.errors import DamagedLog, DamagedSnapshot, ProtocolError
+from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, directory_of, other_format
 from txraft.storage.segment import BadHeader, OtherFormat, SegmentHeader

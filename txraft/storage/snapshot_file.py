@@ -1,7 +1,8 @@
 """
 Snapshot files: their format, and classes that write, read and verify one as a stream.
 
-A snapshot file is a row of frames. `txraft.framing` adds a length and a checksum to each. Numbers are big-endian.
+A snapshot file is a row of frames. `txraft.formats.framing` adds a length and a checksum to each. Numbers are
+big-endian.
 
 **Header**, the first frame:
 
@@ -21,7 +22,7 @@ A snapshot file is a row of frames. `txraft.framing` adds a length and a checksu
 
 **Records**, any number of frames. The first byte says what the rest is:
 
-    "s"      a chunk of the session table, see `txraft.sessions`; these records come first
+    "s"      a chunk of the session table, see `txraft.sessions.table`; these records come first
     "c"      a chunk of the state machine's, or the end of one; in the order in which the machine made them
     "p"      a part of a chunk that the next record continues
 
@@ -51,7 +52,7 @@ import attrs
 from txraft.core.machine_id import label, split_label
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, StorageError
-from txraft.framing import HEADER_BYTES, FramingError, Splitter, frame
+from txraft.formats.framing import HEADER_BYTES, FramingError, Splitter, frame
 from txraft.interfaces import Snapshot
 from txraft.storage.files import IFileSystem, Syncs, other_format
 

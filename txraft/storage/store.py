@@ -13,13 +13,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txraft import codec
 from txraft.core.cluster_id import name_of
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedLog, NoSpace, StorageError
+from txraft.formats import codec
 from txraft.interfaces import Identity, ILogStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory

@@ -22,9 +22,9 @@ from contextlib import ExitStack, suppress
 
 import attrs
 
-from txraft import codec
 from txraft.core.log import EntryRun
 from txraft.errors import NoSpace, StorageError
+from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory, unlink_if_there
 from txraft.storage.recovery import RecoveredLog, Recovery, Segment, find_segments, segment_path

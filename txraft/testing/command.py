@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from txraft.errors import ConfigError
 from txraft.testing.campaign import Failure, Totals, add_to_ledger, ledger_totals, run_seeds
 from txraft.testing.coverage import EVERYTHING, missing
-from txraft.testing.machines import find_simulated
-from txraft.testing.profiles import ALL, PROFILES
+from txraft.testing.faults.profiles import ALL, PROFILES
 from txraft.testing.running import command_line, write_regression
 from txraft.testing.shrinking import kind_of
 from txraft.testing.simulation import Options
+from txraft.testing.workloads.machines import find_simulated
 
 PROGRESS_EVERY_S = 0.5
 BAR_WIDTH = 30

@@ -10,10 +10,10 @@ import time
 from collections.abc import Mapping
 
 from txraft.testing.campaign import Totals
-from txraft.testing.machines import find_simulated
-from txraft.testing.profiles import ALL, profile_of
+from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
 from txraft.testing.simulation import Options, Simulation, run_options
+from txraft.testing.workloads.machines import find_simulated
 
 TEST = '''\
 """A failure that `{line}` has found."""

@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from txraft.testing.schedule import Action, parse_schedule
+from txraft.testing.faults.schedule import Action, parse_schedule
 from txraft.testing.simulation import Options, Simulation
 
 _NUMBERS = ("seed", "size", "spares", "timing", "limits")

@@ -27,23 +27,23 @@ from twisted.internet.defer import Deferred
 from twisted.logger import ILogObserver, LogEvent, Logger
 from zope.interface import implementer
 
-from txraft.core.invariants import require
 from txraft.node import RaftNode
-from txraft.testing.cluster import Cluster
+from txraft.testing.checks.bootstrap import SecondCluster, check_bootstrap, require_noticed
+from txraft.testing.checks.endings import Endings
+from txraft.testing.checks.invariants import require
+from txraft.testing.checks.open_requests import OpenRequests
+from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.coverage.watch import Coverage
-from txraft.testing.endings import Endings
-from txraft.testing.founding import SecondCluster, check_bootstrap, require_noticed
-from txraft.testing.leases import LeaseClients
-from txraft.testing.machines import MachineWorkload
-from txraft.testing.open_requests import OpenRequests
-from txraft.testing.operators import KINDS, Operators
-from txraft.testing.profiles import ALL, PROFILES, profile_of
-from txraft.testing.registers import RegisterClients, may_forward
-from txraft.testing.rollbacks import RollbackFaults
-from txraft.testing.schedule import KEEPS, Action, draw
-from txraft.testing.session_clients import SessionClients
-from txraft.testing.time_truth import TrueTime
-from txraft.testing.workload import Workload
+from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
+from txraft.testing.faults.rollbacks import RollbackFaults
+from txraft.testing.faults.schedule import KEEPS, Action, draw
+from txraft.testing.workloads.leases import LeaseClients
+from txraft.testing.workloads.machines import MachineWorkload
+from txraft.testing.workloads.operators import KINDS, Operators
+from txraft.testing.workloads.registers import RegisterClients, may_forward
+from txraft.testing.workloads.session_clients import SessionClients
+from txraft.testing.workloads.workload import Workload
+from txraft.testing.world.cluster import Cluster
 
 TIMINGS = ((150, 300, 80), (50, 100, 20), (1000, 2000, 400))
 """Shortest election timeout, longest election timeout and heartbeat, in ms: default, short and long."""

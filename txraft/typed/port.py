@@ -65,9 +65,9 @@ from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.tcp import describe_address, tune, write_now
 from txraft.node import RaftNode, Session
 from txraft.node.logins import Logins
-from txraft.sessions import SessionCommand
+from txraft.sessions.table import SessionCommand
+from txraft.sessions.users import ANYBODY, User
 from txraft.typed.versions import UPGRADE
-from txraft.users import ANYBODY, User
 
 MAX_CONNECTIONS = 1000
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from txraft.core.invariants import ClusterInvariants, _Seen, check_server, require
 from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
+from txraft.testing.checks.invariants import ClusterInvariants, _Seen, check_server, require
 
 
 class StepInvariants(ClusterInvariants):

@@ -8,12 +8,11 @@ from enum import Enum
 from functools import lru_cache
 from typing import NamedTuple
 
-from tests.core import core_text
 from tests.rig.exhaustive.bounds import Bounds
 from tests.rig.exhaustive.rules import StepInvariants, check_disk
 from tests.rig.exhaustive.values import TIMEOUTS, Table, freeze, rename, thaw
+from tests.support import core_text
 from txraft.core.follower import Follower
-from txraft.core.invariants import check_sent
 from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
 from txraft.core.membership import Membership
@@ -22,6 +21,7 @@ from txraft.core.raft import Persist, Raft, Ready
 from txraft.interfaces import Identity, Recovered
 from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
+from txraft.testing.checks.invariants import check_sent
 
 SETTINGS = replace(core_text.SETTINGS, max_append_bytes=9, max_inflight_bytes=10, max_uncommitted_bytes=1000)
 """One entry per message, so that each can be lost on its own, and two messages in flight before an answer."""

@@ -21,8 +21,8 @@ from tests.rig.exhaustive.bounds import Bounds
 from tests.rig.exhaustive.rules import StepInvariants
 from tests.rig.exhaustive.server import Input, Kind, Outcome, Servers
 from tests.rig.exhaustive.values import Table, rename
-from txraft.core.invariants import require
 from txraft.core.raft import Raft
+from txraft.testing.checks.invariants import require
 
 
 class State(NamedTuple):

@@ -32,7 +32,7 @@ from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ConfigError, StorageError
 from txraft.interfaces import Identity, IStateMachine, IStateMachinePlugin, Snapshot
-from txraft.sessions import SessionTable
+from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem, IFileSystem, Syncs, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
 from txraft.storage.stopped import NewServer, Paths, ReadOnlyFiles, Restoration

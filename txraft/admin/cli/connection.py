@@ -23,7 +23,6 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoints
 from txraft.admin.http.gate import read_token
 from txraft.admin.problems import NoAnswer
-from txraft.clock import use_monotonic_clock
 from txraft.config.keys import KEYS, Config
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
@@ -32,6 +31,7 @@ from txraft.config.values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.client_tls import has_only_authority
+from txraft.util.clock import use_monotonic_clock
 
 DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""

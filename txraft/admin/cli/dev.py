@@ -21,7 +21,6 @@ from twisted.python.failure import Failure
 from txraft.admin.cli import connection
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client import Answer, Asker
-from txraft.clock import use_monotonic_clock
 from txraft.config.plugins import find_state_machine
 from txraft.config.sources import PREFIX
 from txraft.errors import ConfigError, TxraftError
@@ -31,6 +30,7 @@ from txraft.typed.calls import is_command
 from txraft.typed.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions import methods_of
+from txraft.util.clock import use_monotonic_clock
 
 LAST_PORT = 65535
 OPERATOR = "operator"

@@ -17,7 +17,7 @@ from txraft.config.values import unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_ip_address, is_wildcard, parse_address
-from txraft.text import decode
+from txraft.util.text import decode
 
 Address = tuple[str, int]
 

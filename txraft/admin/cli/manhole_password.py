@@ -8,7 +8,7 @@ import sys
 
 from txraft.admin.manhole.passwords import write_password
 from txraft.errors import ConfigError
-from txraft.passwords import check_password, check_user
+from txraft.sessions.passwords import check_password, check_user
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

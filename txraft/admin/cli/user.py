@@ -10,8 +10,8 @@ from txraft.admin.cli import connection, tables
 from txraft.admin.cli.manhole_password import ask_password
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Answer
-from txraft.passwords import PasswordHash, check_user
-from txraft.users import DEFAULT
+from txraft.sessions.passwords import PasswordHash, check_user
+from txraft.sessions.users import DEFAULT
 
 _FIRST_USER = (
     "From now on, clients that don't log in are refused. To let them in as before, run `raftctl user {action} default "

@@ -201,7 +201,10 @@ def _file(held: HeldSnapshot) -> FileResponse:
 
 _RIGHTS: dict[str, Schema] = {
     "name": _TEXT,
-    "password": {**_TEXT, "description": "the hash of the password, scrypt$N$r$p$salt$key; see txraft.passwords"},
+    "password": {
+        **_TEXT,
+        "description": "the hash of the password, scrypt$N$r$p$salt$key; see txraft.sessions.passwords",
+    },
     "may_write": {"type": "boolean", "description": "false: the user may only read"},
     "prefix": {**_TEXT, "description": "the user may only use keys that begin like this"},
     "may_run_scripts": {"type": "boolean", "description": "false: the user may not use Lua scripts"},

@@ -2,7 +2,7 @@
 Passwords for the telnet manhole: the password file, and the check of a login.
 
 The file has a line `user:hash` for each user. Blank lines and lines that start with # are ignored. A hash is
-one of `txraft.passwords`. `raftctl manhole-password` writes these lines.
+one of `txraft.sessions.passwords`. `raftctl manhole-password` writes these lines.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 
 from txraft.admin.private_files import read_private, write_private
 from txraft.errors import ConfigError, TxraftError
-from txraft.passwords import PasswordHash, check_user
+from txraft.sessions.passwords import PasswordHash, check_user
 
 FREE_FAILURES = 3
 """After this many wrong passwords in a row, a user has to wait before the next try."""

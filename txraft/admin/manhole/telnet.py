@@ -19,7 +19,7 @@ from txraft.admin.connections import peer_name
 from txraft.admin.manhole.commands import User
 from txraft.admin.manhole.passwords import Gatekeeper, LoginRefused
 from txraft.admin.manhole.terminal import MakeTerminal, Screen
-from txraft.passwords import MAX_PASSWORD_BYTES
+from txraft.sessions.passwords import MAX_PASSWORD_BYTES
 
 LOGIN_S = 60.0
 """The server disconnects a client that hasn't logged in by then."""

@@ -13,20 +13,20 @@ from twisted.python.failure import Failure
 from txraft.core.candidate import PreCandidate
 from txraft.core.change import MAX_IDLE_TIMEOUTS
 from txraft.core.follower import Follower
-from txraft.core.invariants import require
 from txraft.core.leader import Leader
 from txraft.core.messages import AppendEntries, Message
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
-from txraft.sessions import CARRY_OUT, Key, NewCommands, SessionCommand
-from txraft.testing.cluster import Cluster
+from txraft.sessions.table import CARRY_OUT, Key, NewCommands, SessionCommand
+from txraft.testing.checks.invariants import require
 from txraft.testing.coverage import situations, snapshots
 from txraft.testing.coverage.cells import cells_of
 from txraft.testing.coverage.step import Step
-from txraft.testing.disk import FakeDisk
-from txraft.testing.server import Server
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import FakeDisk
+from txraft.testing.world.server import Server
 
 
 @attrs.define

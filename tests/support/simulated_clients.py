@@ -1,0 +1,148 @@
+"""Clients of a simulated cluster, over connections in memory that are slow and can break."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from twisted.internet.defer import execute
+from twisted.internet.error import ConnectionLost
+from twisted.python.failure import Failure
+
+from tests.support.client_bank import Bank
+from txraft import Machine
+from txraft.client.driver import Driver, Link, news_of
+from txraft.node.logins import Logins
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.port import ClientConnection, ClientFactory
+
+
+class Wire:
+    """One connection. It's also the server's transport."""
+
+    def __init__(self, network: Network, server_id: str, link: Link) -> None:
+        self.server_id = server_id
+        self._network = network
+        self._link = link
+        self._is_open = True
+        self._arrivals = {True: 0.0, False: 0.0}
+        self._server: ClientConnection = network.factories[server_id].buildProtocol(None)
+        self._server.makeConnection(self)
+        link.made(partial(self._later, True), self.abortConnection)
+
+    def write(self, data: bytes) -> None:
+        self._later(False, data)
+
+    def _later(self, to_server: bool, data: bytes) -> None:
+        clock = self._network.cluster.clock
+        arrival = max(self._arrivals[to_server], clock.now + self._network.rng.uniform(0.0001, 0.002))
+        self._arrivals[to_server] = arrival
+        clock.callLater(arrival - clock.now, self._arrive, to_server, data)
+
+    def _arrive(self, to_server: bool, data: bytes) -> None:
+        if self._is_open and to_server:
+            self._server.dataReceived(data)
+        elif self._is_open:
+            self._link.received(data)
+
+    def abortConnection(self) -> None:
+        """Close it. Data under way is lost."""
+        if self._is_open:
+            self._is_open = False
+            self._network.wires.discard(self)
+            self._server.connectionLost(Failure(ConnectionLost()))
+            self._link.lost("broken")
+
+    def registerProducer(self, producer: object, streaming: bool) -> None: ...
+
+    def unregisterProducer(self) -> None: ...
+
+    loseConnection = abortConnection
+
+
+class Network:
+    """
+    The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`.
+
+    :param has_users: whether clients may have to log in.
+    """
+
+    def __init__(self, cluster: Cluster, seed: int, has_users: bool = False) -> None:
+        self._has_users = has_users
+        self.unreachable: set[str] = set()
+        self.cluster = cluster
+        self.rng = random.Random(seed)
+        self.wires: set[Wire] = set()
+        self.factories: dict[str, ClientFactory] = {}
+        cluster.on_start = self._open_port
+
+    def _open_port(self, server: Any) -> None:
+        server.node.advertise(client_address=f"{server.server_id}:1")
+        if self._has_users:
+            server.node.logins = Logins(server.node, server.clock, execute)
+            server.clock.callLater(0, server.node.logins.start)
+        self.factories[server.server_id] = ClientFactory(server.node, server.clock)
+
+    def crash(self, server_id: str) -> None:
+        self.cluster.crash(server_id)
+        self.reset(lambda wire: wire.server_id == server_id)
+
+    def reset(self, is_hit: Callable[[Wire], bool]) -> None:
+        """Break these connections."""
+        for wire in sorted(self.wires, key=lambda wire: wire.server_id):
+            if is_hit(wire):
+                wire.abortConnection()
+
+    def connect(self, link: Link, host: str, port: int) -> None:
+        if self.cluster.servers[host].node is None or host in self.unreachable:
+            self.cluster.clock.callLater(0.001, link.lost, "Connection refused")
+        else:
+            self.cluster.clock.callLater(0.001, self._made, link, host)
+
+    def _made(self, link: Link, host: str) -> None:
+        if self.cluster.servers[host].node is None:
+            link.lost("Connection refused")
+        else:
+            self.wires.add(Wire(self, host, link))
+
+    def client(
+        self,
+        timeout_s: float = 30.0,
+        machine: type[Machine] = Bank,
+        login: tuple[str, str] = ("", ""),
+        servers: str = "s1:1,s2:1,s3:1",
+    ) -> Driver:
+        """Return a client's driver. Its protocol object and that of the servers are the real ones."""
+        clock, rng = self.cluster.clock, random.Random(self.rng.getrandbits(64))
+        times = clock.seconds, clock.callLater, partial(clock.callLater, 0)
+        return Driver(machine, servers, timeout_s, *times, self.connect, rng, login)
+
+
+class Watcher:
+    """
+    Watches the balance.
+
+    `values` has what it was told. It asks for the next value after up to `pause_s`, at random.
+    """
+
+    def __init__(self, network: Network, pause_s: float = 0.0) -> None:
+        self.values: list[int] = []
+        self.error: Exception | None = None
+        self._network = network
+        self._pause_s = pause_s
+        self.client = network.client()
+        self._ask(b"")
+
+    def _ask(self, seen: bytes) -> None:
+        self.call_id = self.client.call(Bank.balance, ("ann",), {}, self._answered, seen)
+
+    def _answered(self, outcome: bytes | Exception) -> None:
+        try:
+            value, seen = news_of(Bank.balance, outcome)
+        except Exception as error:
+            self.error = error
+            return
+        self.values.append(value)
+        self._network.cluster.clock.callLater(self._network.rng.uniform(0, self._pause_s), self._ask, seen)

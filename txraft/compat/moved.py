@@ -1,0 +1,75 @@
+"""Keeps the import paths of earlier releases working. See docs/promises.md."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+_MOVES = {
+    ("txraft", "txraft.server"): (
+        "tap embedding processes signals open_files logs stdlib_log plain_ports renewal supervision"
+    ),
+    ("txraft", "txraft.sessions"): "results users passwords comparisons",
+    ("txraft", "txraft.formats"): "codec framing",
+    ("txraft", "txraft.compat"): "defaults renamed",
+    ("txraft", "txraft.util"): "clock histogram text watched",
+    ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers",
+    ("txraft.kv", "txraft.kv.store"): (
+        "access budget calls capacity commands containers costs deadlines decimals digest expiry fields garbage "
+        "glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "
+        "sorted_sets strings transactions values versions"
+    ),
+    ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service upkeep",
+    ("txraft.testing", "txraft.testing.world"): "clock cluster disk disk_files forker network server transfers writer",
+    ("txraft.testing", "txraft.testing.faults"): (
+        "damage forgeries snapshot_faults>snapshots rollbacks schedule profiles"
+    ),
+    ("txraft.testing", "txraft.testing.workloads"): (
+        "workload registers leases session_clients machines recording operators"
+    ),
+    ("txraft.testing", "txraft.testing.checks"): (
+        "arrivals endings forgetting>compaction founding>bootstrap history history_truth linearizability models "
+        "machine_truth open_requests partial_truth replays replicas segment_truth session_truth snapshot_truth "
+        "store_truth time_truth"
+    ),
+    ("txraft.core", "txraft.testing.checks"): "invariants",
+}
+"""For an old and a new package, the modules that have moved. `old>new` is a module that has another name, too."""
+
+MOVED = {
+    f"{old}.{name.partition('>')[0]}": f"{new}.{name.rpartition('>')[2]}"
+    for (old, new), names in _MOVES.items()
+    for name in names.split()
+} | {"txraft.images": "txraft.interfaces"}
+"""Today's path for each old one."""
+
+
+class Finder:
+    """Imports an old path as today's module: both are one object. Python asks it only for paths without a file."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python make an empty module, which `exec_module` replaces."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+
+def also_has_names_of(module: str, *others: str) -> None:
+    """Let `module` still give the names that have moved from it to `others`. These are imported on demand."""
+    is_package = hasattr(sys.modules[module], "__path__")
+
+    def find(name: str) -> object:
+        # `from package import submodule` asks for an attribute first.
+        if not name.startswith("__") and not (is_package and importlib.util.find_spec(f"{module}.{name}")):
+            for other in map(importlib.import_module, others):
+                if name in vars(other):
+                    return vars(other)[name]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    vars(sys.modules[module])["__getattr__"] = find

@@ -1,0 +1,82 @@
+"""What the kv machine needs beside its clients' commands: its limit in the log, and time to free memory."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.application.service import Service
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from txraft.errors import TxraftError
+from txraft.kv.store.machine import KeyValueMachine, pack_limit
+from txraft.node.reason import USUAL_WAIT_S, Reason
+
+INTERVAL_S = 0.1
+WARNING_PERCENT = 80
+
+
+class Upkeep(Service):
+    """
+    Runs beside the port of the kv machine.
+
+    :param max_bytes: `kv_max_state_bytes` of this server. None: the cluster keeps the limit that it has.
+    """
+
+    def __init__(self, node: Any, machine: KeyValueMachine, max_bytes: int | None, clock: IReactorTime) -> None:
+        self._node = node
+        self._machine = machine
+        self._max_bytes = max_bytes
+        self._clock = clock
+        self._call: IDelayedCall | None = None
+        self._is_proposing = False
+        node.checks.append(self.reasons)
+
+    def startService(self) -> None:
+        """Begin the work."""
+        super().startService()
+        self._call = self._clock.callLater(0, self._work)
+
+    def stopService(self) -> None:
+        """End the work."""
+        super().stopService()
+        if self._call is not None and self._call.active():
+            self._call.cancel()
+
+    def _work(self) -> None:
+        # Without writes, nothing else frees deleted values.
+        self._call = self._clock.callLater(0 if self._machine.free_slice() else INTERVAL_S, self._work)
+        if self._max_bytes is not None and self._differs() and self._is_leader() and not self._is_proposing:
+            self._is_proposing = True
+            # After a refusal, the next round tries again.
+            proposed = self._node.propose(pack_limit(self._max_bytes), forward=False)
+            proposed.addErrback(lambda failure: failure.trap(TxraftError)).addBoth(self._proposed)
+
+    def _proposed(self, outcome: object) -> object:
+        self._is_proposing = False
+        return outcome
+
+    def _is_leader(self) -> bool:
+        raft = self._node.live_raft()
+        return raft is not None and raft.leader_id == raft.server_id
+
+    def _differs(self) -> bool:
+        return self._machine.version >= 3 and self._max_bytes not in (None, self._machine.max_bytes)
+
+    def reasons(self) -> list[Reason]:
+        """Return what an operator should know about the limit. See `RaftNode.checks`."""
+        used, limit = self._machine.used_bytes, self._machine.max_bytes
+        found = []
+        if limit and 100 * used >= WARNING_PERCENT * limit:
+            when = "Writes" if used > limit else "Above the limit, writes"
+            sentence = (
+                f"The state has {used} bytes, {100 * used // limit} % of kv_max_state_bytes={limit}. {when} that add "
+                "data are refused with OOM. Delete keys, or raise the limit on all servers."
+            )
+            found.append(Reason("state_limit", sentence))
+        if self._differs():
+            sentence = (
+                f"This server has kv_max_state_bytes={self._max_bytes}, but the cluster uses {limit}. The leader's "
+                "value counts, so set the same on all servers."
+            )
+            found.append(Reason("state_limit_differs", sentence, grace_s=USUAL_WAIT_S))
+        return found

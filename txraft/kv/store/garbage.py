@@ -1,0 +1,72 @@
+"""Frees large values in slices. Freeing a million keys or members at once takes longer than a heartbeat."""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakSet
+
+from txraft.kv.store.containers import Collection
+
+SLICE_ITEMS = 1000
+"""How many keys or members are freed in one step. A smaller collection is freed at once."""
+
+_ITEM_BYTES = 32
+"""Less than a key or member counts, divided by the number of dicts and lists that hold it."""
+
+
+class Garbage:
+    """
+    Dicts and lists that the state no longer uses. `free` empties them, so nobody else may use them.
+
+    :ivar images: the images of snapshots that are being written. They share collections with the state.
+    """
+
+    def __init__(self) -> None:
+        self.images: WeakSet[Any] = WeakSet()
+        self._parts: list[Any] = []
+        self._used_bytes = 0
+
+    def __len__(self) -> int:
+        """Return how many items are left to free."""
+        return sum(map(len, self._parts))
+
+    def __bool__(self) -> bool:
+        return bool(self._parts)
+
+    def add(self, parts: list[Any], before_bytes: int, used_bytes: int) -> None:
+        """
+        Take dicts and lists. The state had `before_bytes` with them, and has `used_bytes` now.
+
+        This first catches up with the state's growth. One entry may copy and delete a large value again and again.
+        """
+        self.free(before_bytes, 0)
+        self._parts += filter(None, parts)
+        self._used_bytes = used_bytes
+
+    def parts_of(self, value: object) -> list[Any]:
+        """Return what to `add` for a value that was removed. It is empty if the value is simply forgotten."""
+        if isinstance(value, Collection) and len(value) > SLICE_ITEMS and not self.images:
+            return value.parts()
+        return []
+
+    def free(self, used_bytes: int, at_least: int = SLICE_ITEMS) -> None:
+        """Free some items: more than the state has gained since the last call, so that garbage can't pile up."""
+        left = max(at_least, (used_bytes - self._used_bytes) // _ITEM_BYTES)
+        self._used_bytes = used_bytes
+        while left > 0 and self._parts:
+            part = self._parts.pop()
+            nested: list[Any] = []
+            if isinstance(part, dict):
+                while left > 0 and part:
+                    value = part.popitem()[1]
+                    left -= 1
+                    if type(value) is not bytes and isinstance(value, Collection):
+                        # A value of a state that was replaced.
+                        parts = self.parts_of(value)
+                        nested += parts
+                        left -= 0 if parts else len(value)
+            else:
+                count = min(len(part), left)
+                del part[len(part) - count :]
+                left -= count
+            self._parts += filter(None, [part, *nested])

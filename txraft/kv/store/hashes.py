@@ -1,0 +1,167 @@
+"""The commands for hashes. Results and errors are those of Redis."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from txraft.kv.store.calls import Access, Call, CallRefused, Given, choose, integer, scan_filter, scanned
+from txraft.kv.store.containers import Hash
+from txraft.kv.store.decimals import add_decimals, parse_decimal
+from txraft.kv.store.values import (
+    MAX_INTEGER,
+    MIN_INTEGER,
+    NOT_A_FLOAT,
+    SYNTAX_ERROR,
+    WOULD_OVERFLOW,
+    Keyspace,
+    PairsResult,
+    Refused,
+    parse_integer,
+    parse_score,
+    wrong_arity,
+)
+
+_EMPTY = Hash()
+
+
+def _fields(keys: Keyspace, key: bytes) -> Hash:
+    found = keys.find(key, Hash)
+    return _EMPTY if found is None else found
+
+
+def _add_pairs(keys: Keyspace, arguments: Sequence[bytes], name: str, event: bytes = b"hset") -> int:
+    key, *pairs = arguments
+    if len(pairs) % 2:
+        raise CallRefused(wrong_arity(name))
+    fields = keys.to_change(key, Hash)
+    before = len(fields)
+    fields.put_all(zip(pairs[::2], pairs[1::2], strict=True))
+    keys.changed(key, fields, event)
+    return len(fields) - before
+
+
+def _hset(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _add_pairs(keys, arguments, "hset")
+
+
+def _hmset(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    _add_pairs(keys, arguments, "hmset")
+    return True
+
+
+def _hsetnx(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    key, field, value = arguments
+    if field in _fields(keys, key):
+        return 0
+    return _add_pairs(keys, (key, field, value), "hsetnx")
+
+
+def _hget(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _fields(keys, arguments[0]).get(arguments[1])
+
+
+def _hmget(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return list(map(_fields(keys, arguments[0]).get, arguments[1:]))
+
+
+def _hgetall(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return dict.copy(_fields(keys, arguments[0]))
+
+
+def _hkeys(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return list(_fields(keys, arguments[0]))
+
+
+def _hvals(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return list(_fields(keys, arguments[0]).values())
+
+
+def _hlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return len(_fields(keys, arguments[0]))
+
+
+def _hexists(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return int(arguments[1] in _fields(keys, arguments[0]))
+
+
+def _hstrlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return len(_fields(keys, arguments[0]).get(arguments[1], b""))
+
+
+def _hdel(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    key, *names = arguments
+    fields = keys.to_change(key, Hash)
+    removed = fields.remove_all(names)
+    if removed:
+        keys.changed(key, fields, b"hdel")
+    return removed
+
+
+def _hincrby(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    key, field, text = arguments
+    amount = integer(text)
+    old = parse_integer(_fields(keys, key).get(field, b"0"))
+    if old is None:
+        return Refused(b"ERR hash value is not an integer")
+    if not MIN_INTEGER <= old + amount <= MAX_INTEGER:
+        return WOULD_OVERFLOW
+    _add_pairs(keys, (key, field, b"%d" % (old + amount)), "hincrby", b"hincrby")
+    return old + amount
+
+
+def _hincrbyfloat(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    key, field, amount = arguments
+    # Redis checks the amount first here, but last in INCRBYFLOAT.
+    if keys.version >= 3:
+        is_infinite = parse_decimal(amount, NOT_A_FLOAT, keys.version) is None
+    elif (score := parse_score(amount)) is None:
+        return NOT_A_FLOAT
+    else:
+        is_infinite = math.isinf(score)
+    if is_infinite:
+        return Refused(b"ERR value is NaN or Infinity")
+    old = _fields(keys, key).get(field, b"0")
+    new = add_decimals(old, amount, Refused(b"ERR hash value is not a float"), keys.version)
+    _add_pairs(keys, (key, field, new), "hincrbyfloat", b"hincrbyfloat")
+    return new
+
+
+def _hscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    matches = scan_filter(arguments[1:])
+    fields = _fields(keys, arguments[0])
+    names, values = list(fields), list(fields.values())
+    return scanned(names, matches, lambda place: (names[place], values[place]))
+
+
+def _hrandfield(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    """HRANDFIELD key [count [WITHVALUES]]"""
+    seed, key, *options = arguments
+    count = integer(options[0]) if options else 1
+    if len(options) > 2 or (len(options) == 2 and options[1].upper() != b"WITHVALUES"):
+        return SYNTAX_ERROR
+    fields = _fields(keys, key)
+    chosen = choose(fields, count, seed)
+    if not options:
+        return chosen[0] if chosen else None
+    return PairsResult((name, fields[name]) for name in chosen) if len(options) == 2 else chosen
+
+
+CALLS = (
+    Call("hdel", -3, Access.WRITE, _hdel),
+    Call("hexists", 3, Access.READ, _hexists),
+    Call("hget", 3, Access.READ, _hget),
+    Call("hgetall", 2, Access.READ, _hgetall),
+    Call("hincrby", 4, Access.WRITE, _hincrby, grows=True),
+    Call("hincrbyfloat", 4, Access.WRITE, _hincrbyfloat, grows=True),
+    Call("hkeys", 2, Access.READ, _hkeys),
+    Call("hlen", 2, Access.READ, _hlen),
+    Call("hmget", -3, Access.READ, _hmget),
+    Call("hmset", -4, Access.WRITE, _hmset, grows=True),
+    Call("hrandfield", -2, Access.READ, _hrandfield, given=Given.SEED, since=3),
+    Call("hscan", -3, Access.READ, _hscan),
+    Call("hset", -4, Access.WRITE, _hset, grows=True),
+    Call("hsetnx", 4, Access.WRITE, _hsetnx, grows=True),
+    Call("hstrlen", 3, Access.READ, _hstrlen),
+    Call("hvals", 2, Access.READ, _hvals),
+)

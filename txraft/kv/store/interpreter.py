@@ -1,0 +1,325 @@
+"""
+Runs the Lua scripts of one entry or query. Every server must get the same result, whatever a script does.
+
+**The same everywhere.** Each entry has a Lua state of its own, so nothing of earlier entries matters. A script sees no
+clock and no address, and runs in the locale "C". `lua/order.lua` gives tables the same order on all servers.
+
+**Limits.** Scripts spend the `Budget` of their entry. Lua's hook counts instructions, `txraft.kv.store.metering` shows
+it the operators that take long, and `lua/library.lua` has a price for each C function. Only patterns need more, see
+`lua/patterns.lua`.
+
+**Isolation.** The script's globals are a table of their own. Python's functions are only upvalues of the library. There
+is no `debug`, `getfenv` or `coroutine` with which to reach them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Protocol
+from zlib import crc32
+
+from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, MEMORY_LIMIT, WORK_LIMIT, Budget, OverBudget
+from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, compiled, new_state, sha1_hex
+from txraft.kv.store.metering import metered
+from txraft.kv.store.values import (
+    MAX_INTEGER,
+    MIN_INTEGER,
+    BigNumber,
+    Boolean,
+    MapResult,
+    MarkedText,
+    PairsResult,
+    Refused,
+    SetResult,
+    Status,
+    printable,
+)
+
+MAX_QUERY_S = 2
+"""The processor time after which a query is stopped, whatever it has spent. Queries needn't be the same everywhere."""
+
+_TIME_LIMIT = b"the limit of %d s for a script that only reads" % MAX_QUERY_S
+_SIMILAR = b", mostly for long strings that differ in only a few bytes, which Lua 5.1 can't tell apart quickly"
+
+_MAX_STATE_BYTES = 3 * MAX_MEMORY
+"""Scripts are stopped before. This is for garbage, and for a single large string."""
+
+_PIECE = 2000
+"""How many tokens cross the border at a time. Lua's stack takes at most 8,000 values from a C function."""
+
+_FUNCTIONS = ("execute", "meter", "next_piece", "note", "permits", "sha1hex", "take_piece", "get_source")
+"""The methods of `_Host` that `lua/start.lua` takes, in its order."""
+
+_SCRIPT_WORK = 4000
+_CALL_WORK = 100
+_TOKEN_WORK = 25
+_NOTE_WORK = 100
+
+
+class Commands(Protocol):
+    """What a script may ask of the store."""
+
+    def execute(self, arguments: Sequence[bytes]) -> object:
+        """
+        Return the result of a command.
+
+        :raises OverBudget: the budget doesn't suffice.
+        """
+
+    def permits(self, arguments: Sequence[bytes]) -> object:
+        """Return 1 if the user may execute a command, 0 if not, or an error."""
+
+
+class Interpreter:
+    """One state of Lua, for the scripts that spend `budget`. They must not run after one has reached a limit."""
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self._host = host = _Host(budget)
+        functions = [host.for_lua(getattr(host, name)) for name in _FUNCTIONS]
+        with c_locale():
+            self._state = new_state(_MAX_STATE_BYTES, unpacks_tuples=True)
+            load = self._state.execute(b"return loadstring(...)", _code_of(b"start"))
+            self._run = load(_code_of, MAX_MEMORY, _PIECE, *functions)
+
+    def check(self, name: bytes, source: bytes) -> Refused | None:
+        """
+        Return the error if `source` isn't valid Lua. `name` is the script's SHA.
+
+        :raises OverBudget: the budget doesn't suffice.
+        """
+        return self._start(name, source, must_execute=False)
+
+    def run(self, name: bytes, source: bytes, given: list[list[bytes]], commands: Commands) -> tuple[bool, object]:
+        """
+        Execute a script. Return whether it is valid Lua, and its result.
+
+        :param given: KEYS and ARGV.
+        :raises OverBudget: the script was stopped.
+        """
+        self._host.commands = commands
+        self._host.offer(given, 2)
+        if problem := self._start(name, source, must_execute=True):
+            return False, problem
+        return True, _result_of(iter(self._host.take_tokens()))
+
+    def _start(self, name: bytes, source: bytes, must_execute: bool) -> Refused | None:
+        from lupa.lua51 import LuaError
+
+        budget = self._budget
+        budget.spend(_SCRIPT_WORK)
+        self._host.source = source
+        try:
+            with c_locale():
+                max_s = MAX_QUERY_S if budget.is_query else None
+                budget.work, problem = self._run(budget.work, max_s, name, must_execute)
+        except LuaError as error:
+            # The script's own errors are results.
+            budget.reached = self._limit_of(error)
+            raise OverBudget(budget.reached) from None
+        return Refused(b"ERR Error compiling script (new function): " + printable(problem)) if problem else None
+
+    def _limit_of(self, error: Exception) -> bytes:
+        """Return the name of the limit at which Lua has raised `error`."""
+        if self._host.failure is not None:
+            raise self._host.failure
+        reason = str(error).partition("\n")[0]
+        if reason in ("allocation", NO_MEMORY) or isinstance(error, MemoryError):
+            check_machine_memory(self._state, _MAX_STATE_BYTES)
+            return MEMORY_LIMIT
+        limit = self._budget.reached or {"memory": MEMORY_LIMIT, "time": _TIME_LIMIT}.get(reason, WORK_LIMIT)
+        return limit + _SIMILAR if limit == WORK_LIMIT and self._host.strings.work > MAX_WORK // 2 else limit
+
+
+def _code_of(name: bytes) -> bytes:
+    return compiled(name.decode(), b"txraft")
+
+
+class _Strings:
+    """
+    Counts what long strings cost Lua.
+
+    Lua 5.1 keeps each string once, in a hash table. But it hashes only up to 32 bytes of a string, at equal distances.
+    So it must compare a new string with all that have the same bytes at these places.
+
+    :ivar work: the cost of all comparisons up to now.
+    """
+
+    def __init__(self) -> None:
+        self._checksums: dict[tuple[int, bytes], set[int]] = {}
+        self.work = 0
+
+    def note(self, text: bytes) -> int:
+        """Return the cost of giving Lua a string of at least 32 bytes."""
+        length = len(text)
+        step = (length >> 5) + 1
+        similar = self._checksums.setdefault((length, text[: step - 2 : -step]), set())
+        similar.add(crc32(text))
+        comparing = (len(similar) - 1) * (3 + length // 256)
+        self.work += comparing
+        return _NOTE_WORK + length // 16 + comparing
+
+
+class _Host:
+    """
+    The functions that Lua calls. Each returns a tuple of values for Lua.
+
+    :ivar failure: an unexpected exception in one of them. The script is stopped, so that `pcall` can't hide it.
+    """
+
+    commands: Commands
+    source: bytes
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self._offered: Iterator[object] = iter(())
+        self._taken: list[Any] = []
+        self.strings = _Strings()
+        self.failure: Exception | None = None
+
+    def for_lua(self, function: Callable[..., tuple[object, ...]]) -> Callable[..., object]:
+        """Return `function` as `ask` in `lua/limits.lua` calls it."""
+        budget = self._budget
+
+        def call(work: float, *arguments: Any) -> object:
+            budget.work = work - _CALL_WORK
+            try:
+                values = function(*arguments)
+                budget.spend(0)
+            except OverBudget:
+                return None
+            except Exception as error:
+                self.failure = error
+                return None
+            return budget.work, *values
+
+        return call
+
+    def get_source(self) -> tuple[bytes]:
+        return (self.source,)
+
+    def meter(self, source: bytes) -> tuple[bytes]:
+        rewritten = metered(source)
+        self._budget.spend(rewritten.work)
+        return (rewritten.source,)
+
+    def note(self, text: bytes) -> tuple[()]:
+        self._budget.spend(self.strings.note(text))
+        return ()
+
+    def sha1hex(self, text: bytes) -> tuple[bytes]:
+        self._budget.spend(400 + len(text) // 2)
+        return (sha1_hex(text),)
+
+    def execute(self, protocol: int, *arguments: bytes) -> tuple[object, ...]:
+        return self._reply(self.commands.execute(arguments or self.take_tokens()), protocol)
+
+    def permits(self, protocol: int, *arguments: bytes) -> tuple[object, ...]:
+        return self._reply(self.commands.permits(arguments or self.take_tokens()), protocol)
+
+    def _reply(self, result: object, protocol: int) -> tuple[object, ...]:
+        """Return a simple value; or the text and kind of a status or error; or True, and offer the tokens."""
+        if type(result) is int:
+            return (float(result),)
+        if result is True:
+            return b"OK", b"ok"
+        if type(result) is bytes:
+            if len(result) >= 32:
+                self._pay_for([result])
+            return (result,)
+        self.offer(result, protocol)
+        return (True,)
+
+    def offer(self, value: object, protocol: int) -> None:
+        """Let Lua fetch `value` with `next_piece`."""
+        self._offered = iter(_tokens_of(value, protocol))
+
+    def next_piece(self) -> tuple[object, ...]:
+        """Return the length of the long strings in the next piece, and its tokens."""
+        piece = tuple(islice(self._offered, _PIECE))
+        return self._pay_for(piece), *piece
+
+    def _pay_for(self, tokens: Sequence[object]) -> int:
+        long = [token for token in tokens if type(token) is bytes and len(token) >= 32]
+        length = sum(map(len, long))
+        if length > MAX_MEMORY:
+            self._budget.reached = MEMORY_LIMIT
+        self._budget.spend(_TOKEN_WORK * len(tokens))
+        for text in long:
+            self._budget.spend(self.strings.note(text))
+        return length
+
+    def take_piece(self, *tokens: object) -> tuple[()]:
+        self._budget.spend(_TOKEN_WORK * len(tokens))
+        self._taken += tokens
+        return ()
+
+    def take_tokens(self) -> list[Any]:
+        """Return the tokens that Lua has sent since the last call."""
+        tokens, self._taken = self._taken, []
+        return tokens
+
+
+def _tokens_of(value: object, protocol: int) -> Iterator[object]:
+    """Generate a result as `lua/redis.lua` reads it. `protocol` is that of `redis.setresp`."""
+    if isinstance(value, bytes):
+        yield value
+    elif value is None:
+        yield False if protocol == 2 else None
+    elif isinstance(value, Status | Refused):
+        yield from (True, b"ok" if isinstance(value, Status) else b"err", value.text)
+    elif value is True:
+        yield from (True, b"ok", b"OK")
+    elif isinstance(value, int):
+        yield float(value)
+    elif isinstance(value, float):
+        # As text, since lupa may turn -0.0 into an integer.
+        yield from (b"%.17g" % value,) if protocol == 2 else (True, b"double", b"%.17g" % value)
+    else:
+        kind, count, elements = _elements_of(value, protocol)
+        yield from (True, kind, count)
+        for element in elements:
+            if type(element) is bytes:
+                yield element
+            else:
+                yield from _tokens_of(element, protocol)
+
+
+def _elements_of(value: object, protocol: int) -> tuple[bytes, int, Iterator[object]]:
+    """Return the kind of a result that has elements, their number as Lua gets it, and the elements."""
+    if isinstance(value, dict):
+        flat = chain.from_iterable(value.items())
+        return (b"array", 2 * len(value), flat) if protocol == 2 else (b"map", len(value), flat)
+    assert isinstance(value, list | tuple), type(value)
+    if isinstance(value, PairsResult) and protocol == 2:
+        return b"array", 2 * len(value), chain.from_iterable(value)
+    return b"set" if isinstance(value, SetResult) and protocol == 3 else b"array", len(value), iter(value)
+
+
+def _result_of(tokens: Iterator[Any]) -> object:
+    """Return the value that begins with the next token."""
+    token = next(tokens)
+    if type(token) is bytes:
+        return token
+    if token is False:
+        return None
+    if token is not True:
+        # Other numbers have no integer. This is what the processors of Redis's servers make of them.
+        return int(token) if MIN_INTEGER <= token <= MAX_INTEGER else MIN_INTEGER
+    kind, content = next(tokens), next(tokens)
+    if kind == b"verbatim":
+        return MarkedText(next(tokens), content[:3].partition(b"\0")[0].ljust(3))
+    if kind in _SIMPLE:
+        return _SIMPLE[kind](content)
+    elements = [_result_of(tokens) for _ in range(int(content) * (2 if kind == b"map" else 1))]
+    return MapResult(elements) if kind == b"map" else SetResult(elements) if kind == b"set" else elements  # type: ignore[arg-type]
+
+
+_SIMPLE: dict[bytes, Callable[[Any], object]] = {
+    b"big_number": lambda text: BigNumber(printable(text)),
+    b"boolean": lambda number: Boolean(bool(number)),
+    b"double": float,
+    b"err": lambda text: Refused(printable(text.partition(b"\0")[0].strip(b"\r\n"))),
+    b"ok": lambda text: Status(printable(text)),
+}

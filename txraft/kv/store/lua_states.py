@@ -1,0 +1,85 @@
+"""What `interpreter` and `sandbox` share: states of Lua, the files in `lua/`, and the locale."""
+
+from __future__ import annotations
+
+import ctypes
+import locale
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from hashlib import sha1
+from importlib.resources import files
+from typing import Any
+
+NO_MEMORY = "not enough memory"
+"""The text of Lua's error."""
+
+
+def sha1_hex(text: bytes) -> bytes:
+    """Return the SHA-1 of `text` in hexadecimal digits. For a script, this is its name."""
+    return sha1(text, usedforsecurity=False).hexdigest().encode()
+
+
+def new_state(max_bytes: int, unpacks_tuples: bool = False) -> Any:
+    """Return a `LuaRuntime` that has no access to Python's objects, and never allocates more than `max_bytes`."""
+    # Only servers whose clients use scripts need the memory for this.
+    from lupa.lua51 import LuaRuntime
+
+    return LuaRuntime(
+        encoding=None,
+        register_eval=False,
+        register_builtins=False,
+        attribute_filter=_no_attributes,
+        unpack_returned_tuples=unpacks_tuples,
+        max_memory=max_bytes,
+    )
+
+
+def _no_attributes(target: object, name: object, is_setting: bool) -> object:
+    raise AttributeError("Lua has no access to Python")
+
+
+@cache
+def compiled(name: str, shown_name: bytes) -> bytes:
+    """Return the bytecode of `lua/NAME.lua`, whose errors begin with `shown_name`. Compiling is slower than loading."""
+    source = files("txraft.kv.store").joinpath("lua", f"{name}.lua").read_bytes()
+    code: bytes = new_state(0).execute(b"return string.dump(assert(loadstring(...)))", source, b"=" + shown_name)
+    return code
+
+
+def check_machine_memory(state: Any, max_bytes: int) -> None:
+    """
+    Check that an allocation of Lua has failed because of `max_bytes`, and so has failed on all servers.
+
+    :raises MemoryError: this machine lacks memory. Other servers may have executed the script.
+    """
+    bytearray(max(max_bytes - state.get_memory_used(total=True), 0))
+
+
+@contextmanager
+def c_locale() -> Iterator[None]:
+    """Use the locale "C" in this thread. Lua would read and write numbers in that of the process, for example."""
+    use, plain = _locales()
+    before = use(plain)
+    try:
+        yield
+    finally:
+        use(before)
+
+
+@cache
+def _locales() -> tuple[Callable[[Any], Any], Any]:
+    """
+    Return C's function `uselocale`, and the locale "C" for it.
+
+    `locale.setlocale` would also change the locale of the program's other threads, which run while a script does.
+    """
+    libc = ctypes.CDLL(None)
+    libc.newlocale.argtypes = [ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p]
+    libc.uselocale.argtypes = [ctypes.c_void_p]
+    libc.newlocale.restype = libc.uselocale.restype = ctypes.c_void_p
+    mask = 1 << locale.LC_CTYPE | 1 << locale.LC_COLLATE | 1 << locale.LC_NUMERIC
+    # On BSD and macOS, LC_ALL is 0, and the bits of the others begin with that of 1.
+    plain = libc.newlocale(mask if locale.LC_ALL else mask >> 1, b"C", None)
+    assert plain, "every system has the locale C"
+    return libc.uselocale, plain

@@ -1,0 +1,944 @@
+"""
+The key-value state machine: a dict, the commands and queries on it as bytes, and its snapshots.
+
+**Results.** The type of a result says what the client gets:
+
+| result | reply |
+|---|---|
+| True | OK |
+| None | null: there is no such key, or the condition of SET wasn't met |
+| int, float, bytes | the value |
+| list, dict, `SetResult`, `PairsResult` | several values |
+| `Status` | a word, such as the type of a key |
+| `Refused` | an error |
+| `Aborted` | null: a watched key has changed |
+| generator | runs in slices, and returns the result |
+
+A query that has to look at many keys or members returns a generator instead of its result. Each step takes about a
+millisecond, so that heartbeats can be sent between two steps. The result belongs to the moment of the query, whatever
+is written meanwhile.
+
+**Commands and queries.** The first byte is the `Op` or the `Query`. Most continue with *fields*, each after its length
+as a big-endian uint32. Others have one field, the key, and a *rest* up to the end. Commands are in the log on disk, so
+their format must never change. Every `unpack_*` function returns a value or raises `CorruptCommand`, for any bytes.
+
+Most commands are a `CALL`: a name and arguments, see `txraft.kv.store.calls`. Those with a format of their own are
+older or more frequent.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum, IntFlag
+from itertools import chain
+from struct import Struct
+from types import GeneratorType
+from typing import Any
+from zlib import crc32
+
+import attrs
+from zope.interface import alsoProvides, implementer
+
+from txraft.interfaces import (
+    IComparedMachine,
+    IPreparedRestore,
+    ISlicedMachine,
+    ISnapshotImage,
+    IStateMachine,
+    ITimedStateMachine,
+    IVersionedMachine,
+    SnapshotWay,
+)
+from txraft.kv.store import expiry, hashes, objects, scripts, sets, sorted_sets, strings
+from txraft.kv.store.budget import Budget
+from txraft.kv.store.calls import Access, Call, CallRefused, Steps, begun, matching
+from txraft.kv.store.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
+from txraft.kv.store.costs import COPYING, PRICED, Forecast, reply_cost, search_work
+from txraft.kv.store.deadlines import Deadlines
+from txraft.kv.store.digest import METHOD, digest_of
+from txraft.kv.store.fields import CorruptCommand, pack_fields, unpack_fields
+from txraft.kv.store.glob import glob_matcher
+from txraft.kv.store.snapshots import Restoring, chunks_of, parts_of_limit, parts_of_scripts, parts_of_times
+from txraft.kv.store.values import (
+    KEY_BYTES,
+    MAX_INTEGER,
+    MAX_WATCHED,
+    MIN_INTEGER,
+    NOT_AN_INTEGER,
+    TOO_LONG,
+    WOULD_OVERFLOW,
+    WRONG_TYPE,
+    Aborted,
+    Keyspace,
+    Refused,
+    Status,
+    WrongType,
+    parse_integer,
+    type_name,
+)
+from txraft.kv.store.versions import VERSION, check_version
+
+CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run the same version of txraft")
+
+_LENGTH = Struct(">I")
+_INCREMENT = Struct(">q")
+_SCAN = Struct(">QI")
+_HEAD = Struct(">BI")
+_INDEX = Struct(">Q")
+
+
+class Op(IntEnum):
+    """First byte of a command. These numbers are in the log on disk."""
+
+    SET = 1  # key, rest = value
+    SET_WITH = 2  # key, rest = one byte of SetFlag, then the value
+    SET_NEW = 3  # key, rest = value
+    SET_MANY = 4  # fields: key, value, key, value...
+    DELETE = 5  # fields: keys
+    INCREMENT = 6  # key, rest = int64
+    APPEND = 7  # key, rest = uint32, the longest value allowed, then the bytes to append
+    FLUSH = 8  # nothing
+    CALL = 9  # fields: name, arguments
+    WATCH = 10  # fields: keys
+    TRANSACTION = 11  # fields: see `pack_transaction`
+    UPGRADE = 12  # one byte: the version of the machine that is in force from now on
+    SET_EXPIRING = 13  # key, rest = uint64, after how many ms the key expires, then the value
+    LIMIT = 14  # uint64: `kv_max_state_bytes` from now on; 0 is no limit
+
+
+LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
+"""Servers with version 1 of the machine skip later commands. So all do until version 2 is in force, see `upgrade`."""
+
+_LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: max(Op)}
+
+
+class SetFlag(IntFlag):
+    """Options of SET_WITH. These numbers are in the log on disk."""
+
+    IF_ABSENT = 1
+    IF_PRESENT = 2
+    RETURN_OLD = 4
+
+
+class Query(IntEnum):
+    """First byte of a query. Queries are in the log only within a `TRANSACTION`, which has GET to CALL except SCAN."""
+
+    GET = 1  # the rest is the key
+    GET_MANY = 2  # fields: keys
+    EXISTS = 3  # fields: keys
+    LENGTH = 4  # the rest is the key
+    TYPE = 5  # the rest is the key
+    SIZE = 6  # nothing
+    KEYS = 7  # the rest is the pattern
+    SCAN = 8  # uint64 cursor, uint32 count, fields: pattern, type or nothing
+    CALL = 9  # fields: name, arguments
+    TRANSACTION = 10  # as `Op.TRANSACTION`. Its only commands are scripts, which may not write
+    SCRIPT = 11  # the rest is the command of a script, which may not write
+
+
+GET_PREFIX = bytes([Query.GET])
+
+
+def pack_keyed(op: Op, key: bytes, rest: bytes) -> bytes:
+    """Return a command of one key and a rest."""
+    return _HEAD.pack(op, len(key)) + key + rest
+
+
+MAX_OVERHEAD_BYTES = 9
+"""The most that a command adds to the length of one key and one value."""
+
+
+def pack_set(key: bytes, value: bytes) -> bytes:
+    """Return a SET command. It is the most frequent one, so this is `pack_keyed` without the call."""
+    return _HEAD.pack(1, len(key)) + key + value
+
+
+def unpack_keyed(command: bytes) -> tuple[bytes, bytes]:
+    """Return (key, rest)."""
+    if len(command) < 5:
+        raise CorruptCommand("too short")
+    stop = 5 + _LENGTH.unpack_from(command, 1)[0]
+    if stop > len(command):
+        raise CorruptCommand("the key is longer than the command")
+    return command[5:stop], command[stop:]
+
+
+def pack_set_with(key: bytes, value: bytes, flags: SetFlag) -> bytes:
+    """Return a SET command with options."""
+    return pack_keyed(Op.SET_WITH, key, bytes([flags]) + value)
+
+
+def pack_set_expiring(key: bytes, value: bytes, expires_ms: int) -> bytes:
+    """Return a SET command for a key that expires after this time, which must be at least 1."""
+    return pack_keyed(Op.SET_EXPIRING, key, _INDEX.pack(expires_ms) + value)
+
+
+def unpack_set_expiring(command: bytes) -> tuple[bytes, bytes, int]:
+    """Return (key, value, time in ms)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) < _INDEX.size:
+        raise CorruptCommand("the time is missing")
+    [expires_ms] = _INDEX.unpack_from(rest)
+    if not 0 < expires_ms <= MAX_INTEGER:
+        raise CorruptCommand("the time is out of range")
+    return key, rest[_INDEX.size :], expires_ms
+
+
+def unpack_set_with(command: bytes) -> tuple[bytes, bytes, SetFlag]:
+    """Return (key, value, flags)."""
+    key, rest = unpack_keyed(command)
+    if not rest or rest[0] > 7:
+        raise CorruptCommand("flags missing or unknown")
+    return key, rest[1:], SetFlag(rest[0])
+
+
+def pack_increment(key: bytes, amount: int) -> bytes:
+    """Return a command that adds `amount`, a signed 64-bit integer."""
+    return pack_keyed(Op.INCREMENT, key, _INCREMENT.pack(amount))
+
+
+def unpack_increment(command: bytes) -> tuple[bytes, int]:
+    """Return (key, amount)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) != _INCREMENT.size:
+        raise CorruptCommand("an increment has 8 bytes")
+    return key, _INCREMENT.unpack(rest)[0]
+
+
+def pack_append(key: bytes, addition: bytes, max_value_bytes: int) -> bytes:
+    """
+    Return an APPEND command.
+
+    It contains the limit, so that all servers decide the same, even if their configurations differ.
+    """
+    return pack_keyed(Op.APPEND, key, _LENGTH.pack(max_value_bytes) + addition)
+
+
+def unpack_append(command: bytes) -> tuple[bytes, bytes, int]:
+    """Return (key, addition, longest value allowed)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) < _LENGTH.size:
+        raise CorruptCommand("the limit is missing")
+    return key, rest[_LENGTH.size :], _LENGTH.unpack_from(rest)[0]
+
+
+def pack_limit(max_bytes: int) -> bytes:
+    """Return a command that sets the limit of the state. 0 is no limit."""
+    return bytes([Op.LIMIT]) + _INDEX.pack(max_bytes)
+
+
+def pack_scan(cursor: int, count: int, pattern: bytes, kind: bytes = b"") -> bytes:
+    """Return a SCAN query. `cursor` is a uint64, and `count` a uint32. An empty `kind` means all types."""
+    return bytes([Query.SCAN]) + _SCAN.pack(cursor, count) + pack_fields(Query.SCAN, [pattern, kind])
+
+
+def unpack_scan(request: bytes) -> tuple[int, int, bytes, bytes]:
+    """Return (cursor, count, pattern, kind)."""
+    if len(request) < 1 + _SCAN.size:
+        raise CorruptCommand("too short")
+    cursor, count = _SCAN.unpack_from(request, 1)
+    fields = unpack_fields(request[1 + _SCAN.size :])
+    if len(fields) != 2:
+        raise CorruptCommand("pattern or type is missing")
+    return cursor, count, fields[0], fields[1]
+
+
+_WATCHED, _COMMAND, _QUERY = b"!", b"c", b"q"
+
+
+def pack_transaction(watched: Mapping[bytes, int], requests: Sequence[tuple[bool, bytes]]) -> bytes:
+    """
+    Return a command that carries out `requests` if no watched key has changed.
+
+    :param watched: the keys, and the result of the WATCH command of each.
+    :param requests: pairs of whether it is a command, and the command or query.
+    """
+    conditions = [_WATCHED + _INDEX.pack(index) + key for key, index in watched.items()]
+    return pack_fields(
+        Op.TRANSACTION, conditions + [(_COMMAND if is_command else _QUERY) + data for is_command, data in requests]
+    )
+
+
+def unpack_transaction(command: bytes) -> tuple[list[tuple[bytes, int]], list[tuple[bool, bytes]]]:
+    """Return the watched keys with their indexes, and the requests."""
+    watched, requests = [], []
+    for field in unpack_fields(command):
+        tag, data = field[:1], field[1:]
+        if tag == _WATCHED:
+            watched.append((data[_INDEX.size :], int.from_bytes(data[: _INDEX.size])))
+        else:
+            requests.append((tag == _COMMAND, data))
+    return watched, requests
+
+
+SLICE_KEYS = 1000
+"""
+How many keys a query looks at in one step. A smaller state is searched at once.
+
+One SCAN never looks at more keys, whatever its COUNT. In Redis, too, COUNT is only a hint.
+"""
+
+
+def finish(steps: Steps) -> object:
+    """Run all steps now. Return the result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
+def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
+    """Return the keys that match `pattern` and haven't ended."""
+    found = yield from matching(keys, glob_matcher(pattern))
+    return [key for key in found if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else found
+
+
+def _sorted_by_crc(keys: Sequence[bytes]) -> Steps:
+    """Return the keys sorted by CRC. They go into buckets first, as sorting all of them is one long step."""
+    bits = max(len(keys) // 256, 1).bit_length()
+    buckets: list[list[bytes]] = [[] for _ in range(1 << bits)]
+    shift = _HASH_BITS - bits
+    for start in range(0, len(keys), SLICE_KEYS):
+        for key in keys[start : start + SLICE_KEYS]:
+            buckets[crc32(key) >> shift].append(key)
+        yield
+    order: list[bytes] = []
+    for bucket in buckets:
+        order += sorted(bucket, key=crc32)
+        yield
+    return order
+
+
+_HASH_BITS = 32
+_INDEX_MASK = 2**31 - 1
+
+
+def _is_before(index: int, other: int) -> bool:
+    """Compare two indexes that are modulo 2**31."""
+    return (index - other) & _INDEX_MASK > _INDEX_MASK // 2
+
+
+_CALLS: dict[bytes, Call] = {
+    call.name.encode(): call
+    for call in (
+        *expiry.CALLS,
+        *hashes.CALLS,
+        *objects.CALLS,
+        *scripts.CALLS,
+        *sets.CALLS,
+        *sorted_sets.CALLS,
+        *strings.CALLS,
+        expiry.PSETEX,
+        expiry.SETEX,
+        expiry.SET_WITH_OPTIONS,
+    )
+}
+
+
+_SHORT_BYTES = 4096
+_ABSENT = bytes(bytearray(b"absent"))
+"""Stands for a missing value, and is told from the same text by its identity."""
+
+_GROWING = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_MANY, Op.INCREMENT, Op.APPEND, Op.SET_EXPIRING))
+
+
+def _grows(command: bytes) -> bool:
+    """Return whether a command may add data, or a transaction has one that may. A script is judged as it runs."""
+    if command[:1] != bytes([Op.TRANSACTION]):
+        return _is_growing(command)
+    return any(_is_growing(field[1:]) for field in unpack_fields(command) if field[:1] == _COMMAND)
+
+
+def _is_growing(command: bytes) -> bool:
+    return _CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
+
+
+def _name_of(request: bytes) -> bytes:
+    """Return the name of a `CALL`, or of the command APPEND. For other requests, it is empty. Cost: constant."""
+    kind = request[0] if request else None
+    if kind == Op.CALL:
+        return request[5 : 5 + int.from_bytes(request[1:5])]
+    return b"append" if kind == Op.APPEND else b""
+
+
+_SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
+_SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
+
+
+@implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
+class KeyValueMachine(Keyspace):
+    """
+    All keys and values, and the commands and queries on them.
+
+    :ivar applied_index: the index of the last entry with a command, or at which a key has ended; 0 before the first.
+    :ivar read_elapsed_ms: returns the cluster's elapsed time now, as far as this server knows it. With it, a query
+        doesn't see a key that has ended since the last entry.
+    :ivar on_restored: called when a snapshot has replaced the state. `notify` isn't told of the changes in it.
+    """
+
+    snapshot_way = SnapshotWay.FORK
+    digest_method = METHOD
+
+    def __init__(self) -> None:
+        super().__init__()
+        # The server must go on calling `apply` if a subclass has its own.
+        if type(self).apply is KeyValueMachine.apply:
+            alsoProvides(self, ISlicedMachine)
+        self.applied_index = 0
+        # The commands of the version in force.
+        self._appliers: dict[int, Callable[[KeyValueMachine, bytes], object]] = {}
+        self._use_version(1)
+        # The first index of the present batch, and its results up to now. They tell the index of the present command.
+        self._batch: tuple[int, list[object]] = (0, [])
+        # For SCAN: all keys at an index, sorted by CRC. And those that are being sorted, for a later index.
+        self._order: tuple[int, list[bytes]] | None = None
+        self._sorting: tuple[int, Steps] | None = None
+        self.read_elapsed_ms: Callable[[], int] = lambda: 0
+        self.on_restored: Callable[[], None] = lambda: None
+        # Whether a query has looked at the server's own clock since the last command. True until time is counted.
+        self._has_looked = True
+
+    def __len__(self) -> int:
+        return self.count
+
+    @property
+    def expiring(self) -> int:
+        """How many keys have a deadline."""
+        return len(self._deadlines)
+
+    @property
+    def version_in_force(self) -> int:
+        """See `IVersionedMachine`. Logs of earlier txraft have commands of version 1, and no upgrade."""
+        return self.version if self.applied_index else 0
+
+    @property
+    def upgrade(self) -> bytes | None:
+        """See `IVersionedMachine`."""
+        return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
+
+    def _upgrade(self, command: bytes) -> object:
+        """
+        Put a version in force.
+
+        :raises WrongVersion: this server doesn't know that version.
+        """
+        check_version(command[1])
+        if self.version == 1 and command[1] >= 3 and not self._state:
+            # The cluster is new.
+            self.max_bytes = DEFAULT_MAX_BYTES
+        self._use_version(max(self.version, command[1]))
+        return True
+
+    def _limit(self, command: bytes) -> object:
+        if len(command) != 1 + _INDEX.size:
+            return CORRUPT
+        [self.max_bytes] = _INDEX.unpack_from(command, 1)
+        return True
+
+    def metrics(self) -> dict[str, float]:
+        """Return figures for monitoring."""
+        return {
+            "keys": len(self),
+            "expiring_keys": self.expiring,
+            "state_bytes": self.used_bytes,
+            "max_state_bytes": self.max_bytes,
+        }
+
+    def _use_version(self, version: int) -> None:
+        """Carry out the commands of this version, and skip later ones, as servers that don't know them do."""
+        self.version = version
+        # `apply` is using this dict.
+        self._appliers.clear()
+        last = _LAST_OPS[version]
+        self._appliers.update((op, apply) for op, apply in self._COMMANDS.items() if op <= last or op == Op.UPGRADE)
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        """See `ITimedStateMachine`."""
+        if not self._deadlines:
+            return None
+        clock = self._clock
+        if not clock.began_elapsed_ms:
+            return 1
+        wait_ms = self._deadlines.runs[0][0][0] - clock.now_ms
+        return clock.began_elapsed_ms + clock.now_ms + max(wait_ms, 1)
+
+    def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
+        """See `ITimedStateMachine`. Version 1 doesn't know the time, and its snapshots don't have it."""
+        if self.version == 1:
+            return
+        self._clock.tell(time_ms, elapsed_ms)
+        for key in self._deadlines.take_ended(self._clock.now_ms) if self._deadlines else ():
+            self._discard(self._pop(key))
+            if self.notify is not None:
+                self.notify(b"expired", key)
+            if self._watched:
+                self._watched.pop(key, None)
+            # Else SCAN would use an old list of keys, and its pages would differ between servers.
+            self.applied_index = index
+        self._see_time(self._clock.now_ms)
+
+    def _see_time(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+        self._has_ended = bool(self._deadlines) and self._deadlines.has_ended(now_ms)
+
+    def _look_at_clock(self) -> None:
+        """Let the next query see the present time."""
+        clock = self._clock
+        elapsed_ms = self.read_elapsed_ms() if clock.began_elapsed_ms else 0
+        self._see_time(max(clock.now_ms, elapsed_ms - clock.began_elapsed_ms))
+        self._has_looked = True
+
+    def _return_to_log(self, time_ms: int) -> None:
+        """Let the next commands see the time of their entries, which is the same on every server."""
+        self._see_time(self._clock.now_ms)
+        self._has_looked = not self._clock.began_elapsed_ms
+        if self._has_looked:
+            self._clock.began_time_ms = time_ms
+
+    def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[object]:
+        """See `IStateMachine`. Bytes that aren't a command give `CORRUPT`, so that they can't stop the cluster."""
+        return self.apply_until(first_index, commands, time_ms, lambda: False)
+
+    def apply_until(
+        self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
+    ) -> list[object]:
+        """See `ISlicedMachine`."""
+        if self._has_looked:
+            self._return_to_log(time_ms)
+        appliers, unpack_length = self._appliers, _LENGTH.unpack_from
+        results: list[object] = []
+        self._batch, self._is_in_entry = (first_index, results), True
+        for command in commands:
+            try:
+                if self.used_bytes > self.max_bytes > 0:
+                    results.append(self._apply_when_full(command))
+                elif (
+                    5 <= (size := len(command)) <= _SHORT_BYTES
+                    and command[0] == 1
+                    and (stop := 5 + unpack_length(command, 1)[0]) <= size
+                    and type(old := self._state.get(key := command[5:stop], _ABSENT)) is bytes
+                    and self.notify is None
+                ):
+                    # Each server applies each SET, so this is `_set` without the calls and without the clock.
+                    self._state[key] = command[stop:]
+                    self.used_bytes += KEY_BYTES + size - 5 if old is _ABSENT else size - stop - len(old)
+                    if self._watched:
+                        self._watched.pop(key, None)
+                    if self._deadlines:
+                        self._deadlines.drop(key)
+                    results.append(True)
+                    continue
+                else:
+                    results.append(appliers[command[0]](self, command))
+            except WrongType:
+                results.append(WRONG_TYPE)
+            except (CorruptCommand, LookupError):
+                results.append(CORRUPT)
+            if is_late():
+                break
+        if self._garbage:
+            self.free_slice()
+        self.applied_index = first_index + len(results) - 1
+        return results
+
+    def _apply_when_full(self, command: bytes) -> object:
+        """Apply an entry while the state is above its limit. For the commands of a script, see `carry_out`."""
+        if _grows(command):
+            return ABORTED_OUT_OF_MEMORY if command[0] == Op.TRANSACTION else OUT_OF_MEMORY
+        self.is_full = True
+        try:
+            return self._appliers[command[0]](self, command)
+        finally:
+            self.is_full = False
+
+    def query(self, request: bytes) -> object:
+        """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
+        self._is_in_entry = False
+        if self._deadlines:
+            self._look_at_clock()
+        try:
+            return self._QUERIES[request[0]](self, request)
+        except WrongType:
+            return WRONG_TYPE
+        except (CorruptCommand, LookupError):
+            return CORRUPT
+
+    def _set(self, command: bytes) -> object:
+        self.put(*unpack_keyed(command), b"set")
+        return True
+
+    def _set_expiring(self, command: bytes) -> object:
+        key, value, expires_ms = unpack_set_expiring(command)
+        if self.notify is not None:
+            self.put(key, value, b"set")
+            self.set_end(key, self.now_ms + expires_ms, b"expire")
+            return True
+        self._store(key, value)
+        if self._watched:
+            self._watched.pop(key, None)
+        self._deadlines.set(key, self.now_ms + expires_ms)
+        return True
+
+    def _set_with(self, command: bytes) -> object:
+        key, value, flags = unpack_set_with(command)
+        old = self.find(key, bytes) if flags & SetFlag.RETURN_OLD else self.get(key)
+        refused = SetFlag.IF_PRESENT if old is None else SetFlag.IF_ABSENT
+        if not flags & refused:
+            self.put(key, value, b"set")
+        if flags & SetFlag.RETURN_OLD:
+            return old
+        return None if flags & refused else True
+
+    def _set_new(self, command: bytes) -> object:
+        key, value = unpack_keyed(command)
+        if self.holds(key):
+            return 0
+        self.put(key, value, b"set")
+        return 1
+
+    def _set_many(self, command: bytes) -> object:
+        fields = unpack_fields(command)
+        if len(fields) % 2:
+            return CORRUPT
+        for key, value in zip(fields[::2], fields[1::2], strict=True):
+            self.put(key, value, b"set")
+        return True
+
+    def _delete(self, command: bytes) -> object:
+        return sum(map(self.remove, unpack_fields(command)))
+
+    def _increment(self, command: bytes) -> object:
+        key, amount = unpack_increment(command)
+        present = self.find(key, bytes)
+        old = 0 if present is None else parse_integer(present)
+        if old is None:
+            return NOT_AN_INTEGER
+        new = old + amount
+        if not MIN_INTEGER <= new <= MAX_INTEGER:
+            return WOULD_OVERFLOW
+        self.update(key, b"%d" % new, b"incrby")
+        return new
+
+    def _append(self, command: bytes) -> object:
+        key, addition, max_value_bytes = unpack_append(command)
+        old = self.find(key, bytes) or b""
+        if len(old) + len(addition) > max_value_bytes:
+            return TOO_LONG
+        self.update(key, old + addition, b"append")
+        return len(old) + len(addition)
+
+    def _flush(self, command: bytes) -> object:
+        for key in self._watched.keys() & self._state.keys():
+            del self._watched[key]
+        self._replace_state({}, Deadlines(), 0)
+        return True
+
+    def _call(self, request: bytes, access: Access) -> object:
+        fields = unpack_fields(request)
+        call, arguments = _CALLS[fields[0]], fields[1:]
+        if call.access is not access or not call.accepts(arguments):
+            return CORRUPT
+        if access is Access.WRITE and call.since > self.version:
+            return CORRUPT
+        try:
+            return call.function(self, arguments)
+        except CallRefused as error:
+            return error.reply
+
+    def _call_command(self, command: bytes) -> object:
+        return self._call(command, Access.WRITE)
+
+    def _call_query(self, request: bytes) -> object:
+        return self._call(request, Access.READ)
+
+    def _watch(self, command: bytes) -> object:
+        """Return the index of this entry. `pack_transaction` needs it."""
+        index = self._batch[0] + len(self._batch[1])
+        for key in unpack_fields(command):
+            self._bury(key)
+            self._watched.setdefault(key, index)
+            self._watched.move_to_end(key)
+        while len(self._watched) > MAX_WATCHED:
+            self._watched.popitem(last=False)
+        return index
+
+    def _bury(self, key: bytes) -> None:
+        """Remove `key` if it has ended. This is a change for clients that have watched it before."""
+        if self._has_ended and self._is_over(key):
+            if self.notify is not None:
+                self.notify(b"expired", key)
+            self._deadlines.drop(key)
+            self._discard(self._pop(key))
+            self._watched.pop(key, None)
+
+    def _transaction(self, command: bytes) -> object:
+        watched, requests = unpack_transaction(command)
+        for key, index in watched:
+            self._bury(key)
+            if self._has_changed(key, index):
+                return Aborted()
+        if self.version < 3:
+            return [self.carry_out(is_command, data) for is_command, data in requests]
+        return self._execute_all(requests, Budget())
+
+    def _transaction_query(self, request: bytes) -> object:
+        watched, requests = unpack_transaction(request)
+        if any(self._has_changed(key, index) for key, index in watched):
+            return Aborted()
+        return self._execute_all(requests, Budget(is_query=True))
+
+    def _script_query(self, request: bytes) -> object:
+        results = self._execute_all([(True, request[1:])], Budget(is_query=True))
+        return results[0] if isinstance(results, list) else results
+
+    def _has_changed(self, key: bytes, index: int) -> bool:
+        """Return whether `key` has changed or expired since the WATCH at `index`."""
+        return self._watched.get(key, index + 1) > index or (self._has_ended and self._is_over(key))
+
+    def _execute_all(self, requests: Sequence[tuple[bool, bytes]], budget: Budget) -> object:
+        """
+        Return the results of the requests of a transaction.
+
+        The plain writes are paid for first, so all of them are executed or none. Reads and scripts share the rest of
+        the budget. Once that is spent, each gets an error instead.
+        """
+        writes = [data for is_command, data in requests if is_command and _name_of(data) not in _SCRIPTS]
+        if writes and budget.is_query:
+            return CORRUPT
+        if not COPYING.isdisjoint(map(_name_of, writes)):
+            forecast = Forecast(self)
+            for write in writes:
+                forecast.add(self.fields_of(True, write))
+            budget.copied_keys, budget.copies = forecast.sources, forecast.copies
+            if not budget.charge(forecast.work, forecast.memory):
+                return Refused(
+                    b"EXECABORT Transaction discarded because of: its writes would exceed %b; split it" % budget.reached
+                )
+        with budget as self.budget:
+            try:
+                return [self._execute_within(budget, is_command, data) for is_command, data in requests]
+            finally:
+                self.budget = None
+
+    def _execute_within(self, budget: Budget, is_command: bool, request: bytes) -> object:
+        """Return the result of a request of a transaction. A read or script gets an error if the budget is spent."""
+        name = _name_of(request)
+        if is_command and name not in _SCRIPTS:
+            return self.carry_out(True, request)
+        if name in PRICED and not budget.reached:
+            budget.charge(search_work(self, self.fields_of(is_command, request)))
+        if budget.reached:
+            return Refused(b"ERR not executed: the transaction has reached %b; split it" % budget.reached)
+        result = self.carry_out(is_command, request)
+        work, size = reply_cost(result)
+        budget.charge(work, replies=size)
+        return result
+
+    def fields_of(self, is_command: bool, request: bytes) -> list[bytes]:
+        """See `Keyspace`. An unreadable request fails later, and costs nothing."""
+        with suppress(CorruptCommand, LookupError):
+            if request[0] == Op.CALL:
+                return unpack_fields(request) or [b""]
+            if not is_command:
+                return [b"keys", request[1:]] if request[0] == Query.KEYS else [b""]
+            if request[0] in _SETS:
+                return [b"set", *unpack_keyed(request)]
+            if request[0] == Op.SET_MANY:
+                return [b"mset", *unpack_fields(request)]
+            if request[0] == Op.APPEND:
+                key, addition, max_value_bytes = unpack_append(request)
+                return [b"append", b"%d" % max_value_bytes, key, addition]
+        return [b""]
+
+    def carry_out(self, is_command: bool, request: bytes) -> object:
+        """See `Keyspace`. This is one request of a transaction or script. In Redis, too, the others are carried out."""
+        try:
+            if request[0] in _NOT_IN_OTHERS[is_command]:
+                return CORRUPT
+            if is_command and self.is_full and _name_of(request) not in _SCRIPTS:
+                if _grows(request):
+                    return OUT_OF_MEMORY
+                self.is_full = self.used_bytes > hard_limit(self.max_bytes)
+            result = (self._appliers if is_command else self._QUERIES)[request[0]](self, request)
+            return finish(result) if isinstance(result, GeneratorType) else result
+        except WrongType:
+            return WRONG_TYPE
+        except (CorruptCommand, LookupError):
+            return CORRUPT
+
+    def _replace_state(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int) -> None:
+        parts = [self._state, self._deadlines, *self._deadlines.runs, self._order[1] if self._order else []]
+        self._garbage.add([*parts, self._listed], self.used_bytes, used_bytes)
+        self._listed = []
+        self._state, self._deadlines, self.used_bytes, self._order = state, deadlines, used_bytes, None
+
+    def free_slice(self) -> bool:
+        """Free some of the memory of removed values. Each call of `apply` does this. Return whether more is left."""
+        self._garbage.free(self.used_bytes)
+        return bool(self._garbage)
+
+    def _get(self, request: bytes) -> object:
+        key = request[1:]
+        if self._has_ended and self._is_over(key):
+            return None
+        value = self._state.get(key)
+        return value if type(value) is bytes or value is None else WRONG_TYPE
+
+    def _get_many(self, request: bytes) -> object:
+        values = map(self.get if self._has_ended else self._state.get, unpack_fields(request))
+        return [value if type(value) is bytes else None for value in values]
+
+    def _exists(self, request: bytes) -> object:
+        return sum(map(self.holds, unpack_fields(request)))
+
+    def _length(self, request: bytes) -> object:
+        return len(self.find(request[1:], bytes) or b"")
+
+    def _type(self, request: bytes) -> object:
+        return Status(type_name(self.get(request[1:])))
+
+    def _size(self, request: bytes) -> object:
+        return len(self)
+
+    def _keys(self, request: bytes) -> object:
+        deadlines = self._deadlines.copy() if self._has_ended else {}
+        return begun(_matching(list(self._state), request[1:], deadlines, self.now_ms))
+
+    def _scan(self, request: bytes) -> object:
+        """
+        Return [next cursor, keys]. A scan returns each key at least once if the key exists during the whole scan.
+
+        Keys are sorted by CRC. A cursor consists of the next CRC and the index at which the scan began. So a new leader
+        can continue a scan: it needs a sorted list that is at least as new as that index. Keys with the same CRC are
+        always returned together.
+
+        Cost: the first call sorts all keys in slices if anything was applied since the last sort (0.5 µs per key).
+        Every other call is a binary search. The sorted list stays in memory, with 8 bytes per key.
+        """
+        cursor, count, pattern, kind = unpack_scan(request)
+        now = self.applied_index & _INDEX_MASK
+        began = cursor >> _HASH_BITS if cursor else now
+        if _is_before(now, began):
+            # Not a cursor of this store.
+            began = now
+        steps = self._scan_since(began, cursor & (2**_HASH_BITS - 1), min(max(count, 1), SLICE_KEYS), pattern, kind)
+        return begun(steps)
+
+    def _scan_since(self, began: int, position: int, count: int, pattern: bytes, kind: bytes) -> Steps:
+        while (order := self._order_since(began)) is None:
+            self._sort_slice()
+            if len(self._state) > SLICE_KEYS:
+                yield
+                self._look_at_clock()
+        start = bisect_left(order, position, key=crc32)
+        stop = start + count
+        if stop < len(order):
+            stop = bisect_right(order, crc32(order[stop - 1]), lo=stop - 1, key=crc32)
+        following = b"%d" % (began << _HASH_BITS | crc32(order[stop])) if stop < len(order) else b"0"
+        found = list(filter(self.holds, order[start:stop]))
+        if kind:
+            found = [key for key in found if type_name(self._state[key]) == kind]
+        return [following, (yield from matching(found, glob_matcher(pattern)))]
+
+    def _order_since(self, began: int) -> list[bytes] | None:
+        """Return all keys at index `began` or later, sorted by CRC, or None if they must be sorted first."""
+        return None if self._order is None or _is_before(self._order[0], began) else self._order[1]
+
+    def _sort_slice(self) -> None:
+        """
+        Take one more step towards a newer sorted list.
+
+        All scans share the work. A list that is begun is always completed, so that no scan waits forever.
+        """
+        if self._sorting is None:
+            self._sorting = (self.applied_index & _INDEX_MASK, _sorted_by_crc(list(self._state)))
+        index, steps = self._sorting
+        try:
+            next(steps)
+        except StopIteration as end:
+            self._order, self._sorting = (index, end.value), None
+
+    def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """See `IComparedMachine`."""
+        return digest_of(self._state, self._deadlines, self.scripts, progress)
+
+    def snapshot(self) -> list[bytes]:
+        """See `IStateMachine`. Servers with the same state return the same bytes."""
+        return list(self._chunks(self._state, self._watched))
+
+    def image(self) -> Iterator[bytes]:
+        """See `ISnapshotImage`. Cost: a copy of the dict. Collections are copied later, before they change."""
+        self._images += 1
+        chunks = self._chunks(self._state.copy(), self._watched.copy())
+        self._garbage.images.add(chunks)
+        return chunks
+
+    def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
+        times = parts_of_times(attrs.evolve(self._clock), self._deadlines.pairs())
+        others = chain(times, parts_of_scripts(list(self.scripts.values())), parts_of_limit(self.max_bytes))
+        return chunks_of(self.version, self.applied_index, state, watched, others)
+
+    def restore(self, chunks: Sequence[bytes]) -> None:
+        """See `IStateMachine`."""
+        restoring = self.restoring()
+        for chunk in chunks:
+            restoring.add(chunk)
+        restoring.finish()
+
+    def restoring(self) -> Restoring:
+        """See `IPreparedRestore`."""
+        return Restoring(self._restored)
+
+    def _restored(self, restored: Restoring) -> None:
+        self._use_version(restored.version)
+        self.applied_index = restored.applied_index
+        self._replace_state(restored.state, restored.deadlines, restored.used_bytes)
+        self.max_bytes = restored.max_bytes
+        self._clock, self._watched = restored.clock, OrderedDict(restored.watched)
+        self.scripts = restored.scripts
+        # No image has the new collections.
+        self._images = 0
+        self._order, self._sorting, self._has_looked = None, None, True
+        self.on_restored()
+
+    _COMMANDS: dict[int, Callable[[KeyValueMachine, bytes], object]] = {
+        Op.SET: _set,
+        Op.SET_WITH: _set_with,
+        Op.SET_NEW: _set_new,
+        Op.SET_MANY: _set_many,
+        Op.DELETE: _delete,
+        Op.INCREMENT: _increment,
+        Op.APPEND: _append,
+        Op.FLUSH: _flush,
+        Op.CALL: _call_command,
+        Op.WATCH: _watch,
+        Op.TRANSACTION: _transaction,
+        Op.UPGRADE: _upgrade,
+        Op.SET_EXPIRING: _set_expiring,
+        Op.LIMIT: _limit,
+    }
+
+    _QUERIES: dict[int, Callable[[KeyValueMachine, bytes], object]] = {
+        Query.GET: _get,
+        Query.GET_MANY: _get_many,
+        Query.EXISTS: _exists,
+        Query.LENGTH: _length,
+        Query.TYPE: _type,
+        Query.SIZE: _size,
+        Query.KEYS: _keys,
+        Query.SCAN: _scan,
+        Query.CALL: _call_query,
+        Query.TRANSACTION: _transaction_query,
+        Query.SCRIPT: _script_query,
+    }
+
+
+_NOT_IN_OTHERS = {
+    True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT),
+    False: (Query.SCAN, Query.TRANSACTION, Query.SCRIPT),
+}

@@ -1,0 +1,185 @@
+"""
+Rewrites a script so that Lua reports the work and the keys that its count hook can't see.
+
+Some instructions of Lua take as long as a string is long. The rewritten script does the same as the original, and has
+the same line numbers. But it passes some values through the functions of `lua/limits.lua`, which return them unchanged:
+
+| original | rewritten | reason |
+|---|---|---|
+| `a .. b` | `JOINED.. a .. b` | Joining costs by the length of the result. |
+| `a < b` | `a < COMPARED.. b` | Comparing strings costs by their length. |
+| `t[k] = v` | `t[KEY(k)] = v` | A key that is a table or function is hashed by its address. |
+| `function(a, b, c, d, ...)` | gets nil for each missing argument | Lua 5.1 would write beyond its stack. |
+| `return f()`, outside functions | `return PAD(0, f())` | After a tail call, an error would have no line. |
+
+`JOINED` and `COMPARED` have the metamethod `__concat`. That operator binds just tighter than comparisons, and to the
+right. So tokens and nesting suffice to find the operands, and no parser is needed.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from hashlib import sha1
+from itertools import islice
+from typing import NamedTuple
+
+import attrs
+
+from txraft.kv.store.budget import MAX_WORK
+
+_TOKEN = re.compile(
+    rb"""
+    --\[(=*+)\[.*?(?:\]\1\]|\Z) | --[^\r\n]*+
+    | \[(=*+)\[.*?(?:\]\2\]|\Z) | "(?:[^"\\]|\\.)*+"? | '(?:[^'\\]|\\.)*+'?
+    | \.?\d[\d.]*+(?:[eE][+-]?)?\w*+ | \w++ | \.\.\.? | [<>=~]= | \S
+    """,
+    re.DOTALL | re.VERBOSE,
+)
+_SCRIPT_WORK = 5000
+_TOKEN_WORK = 100
+_BYTE_WORK = 4
+
+_COMPARISONS = frozenset(b"< > <= >=".split())
+_BRACKETS = frozenset(b"( [ {".split())
+_OPENING = _BRACKETS | frozenset(b"do function if repeat".split())
+_CLOSING = frozenset(b") ] } end until".split())
+_BEFORE_OPERAND = _COMPARISONS | _BRACKETS | frozenset(b"= , ; == ~= and or elseif if in return until while".split())
+_AFTER_RETURN = frozenset((b"", b";", b"else", b"elseif", b"end", b"until"))
+_JUMPS = frozenset(b"and break elseif or".split())
+
+_SAFE_PARAMETERS = 3
+"""Lua's stack always has space for so many missing arguments."""
+
+_CACHED_BYTES = 64 * 1024
+
+
+class Metered(NamedTuple):
+    """
+    A rewritten script. `work` is the cost of rewriting and compiling it.
+
+    `source` takes JOINED, COMPARED, KEY and PAD, and returns the script as a function. It is valid only if the original
+    is, and if `work` is within the budget.
+    """
+
+    source: bytes
+    work: int
+
+
+def metered(source: bytes) -> Metered:
+    """Return the rewritten script, for any bytes. Cost: linear, and at most about `MAX_WORK`."""
+    return _cached(source) if len(source) <= _CACHED_BYTES else _metered(source)
+
+
+def _metered(source: bytes) -> Metered:
+    work = _SCRIPT_WORK + _BYTE_WORK * len(source)
+    matches = list(islice(_TOKEN.finditer(source), max(MAX_WORK - work, 0) // _TOKEN_WORK + 1))
+    work += _TOKEN_WORK * len(matches)
+    if work > MAX_WORK:
+        return Metered(b"", work)
+    rewriter = _Rewriter(source, [match for match in matches if not match[0].startswith(b"--")])
+    # Lua's compiler walks through its list of jumps for each one that it adds.
+    jumps = sum(map(_JUMPS.__contains__, rewriter.tokens))
+    return Metered(rewriter.rewritten(), work + jumps * jumps // 4)
+
+
+_cached = lru_cache(maxsize=256)(_metered)
+
+
+@attrs.define
+class _Level:
+    """
+    A bracket or block that is open. Numbers are places in the list of tokens.
+
+    :ivar operand: the token before the present operand of a comparison. None if that operand is metered already.
+    :ivar lacks_parameters: this is a function whose list of parameters hasn't ended yet.
+    :ivar padding: for a function, how many arguments it must get; 0 if any number is safe.
+    """
+
+    opened: int
+    is_in_function: bool = False
+    operand: int | None = None
+    is_returning: bool = False
+    lacks_parameters: bool = False
+    padding: int = 0
+
+
+class _Rewriter:
+    """Inserts text after the tokens of one script."""
+
+    def __init__(self, source: bytes, matches: list[re.Match[bytes]]) -> None:
+        self._source = source
+        self._ends = [match.end() for match in matches]
+        self.tokens = [*(match[0] for match in matches), b""]
+        self._after: dict[int, bytes] = {}
+        self._levels = [_Level(-1)]
+        # A script can't contain its own hash, so it can't hide or change these variables.
+        name = sha1(source, usedforsecurity=False).hexdigest().encode()[:20]
+        self._names = [b"%c_%b" % (letter, name) for letter in b"jckp"]
+        self._joined, self._compared, self._key, self._pad = self._names
+
+    def rewritten(self) -> bytes:
+        for at, token in enumerate(self.tokens):
+            self._take(at, token)
+        parts, start = [b"local %b = ... return function(...) " % b", ".join(self._names)], 0
+        for at, text in sorted(self._after.items()):
+            parts += (self._source[start : self._ends[at]], text)
+            start = self._ends[at]
+        return b"".join([*parts, self._source[start:], b"\nend"])
+
+    def _insert(self, at: int, text: bytes) -> None:
+        self._after[at] = self._after.get(at, b"") + text
+
+    def _take(self, at: int, token: bytes) -> None:
+        level = self._levels[-1]
+        if level.is_returning and token in _AFTER_RETURN:
+            self._insert(at - 1, b")")
+            level.is_returning = False
+        if token in _OPENING:
+            is_function = token == b"function"
+            self._levels.append(_Level(at, level.is_in_function or is_function, lacks_parameters=is_function))
+        elif token in _CLOSING and len(self._levels) > 1:
+            self._close(at, self._levels.pop())
+        elif token == b".." and level.operand is not None:
+            self._insert(level.operand, b" %b.. " % self._joined)
+            level.operand = None
+        elif token in _COMPARISONS and not (_is_number(self.tokens[at - 1]) or _begins_number(self.tokens[at + 1])):
+            self._insert(at, b" %b.. " % self._compared)
+        elif token == b"return" and not level.is_in_function:
+            self._insert(at, b" %b(0%b" % (self._pad, b"" if self.tokens[at + 1] in _AFTER_RETURN else b","))
+            level.is_returning = True
+        if token in _BEFORE_OPERAND:
+            self._levels[-1].operand = at
+
+    def _close(self, at: int, closed: _Level) -> None:
+        tokens, level = self.tokens, self._levels[-1]
+        if closed.padding:
+            self._insert(at, b")(%b(%d, ...)) end" % (self._pad, closed.padding))
+        elif tokens[at] == b"]" and self._may_store(closed.opened, at):
+            self._after[closed.opened] = b"%b(%b" % (self._key, self._after.get(closed.opened, b""))
+            self._insert(at - 1, b")")
+        elif level.lacks_parameters:
+            level.lacks_parameters = False
+            parameters = (at - closed.opened) // 2 - 1
+            # A method also has `self`.
+            if tokens[at - 1] == b"..." and parameters + (tokens[closed.opened - 2] == b":") > _SAFE_PARAMETERS:
+                self._insert(closed.opened, b"...) return (function(")
+                level.padding = parameters
+
+    def _may_store(self, opened: int, closed: int) -> bool:
+        """Return whether the index between these brackets may be assigned to, and may be a table or function."""
+        following, first, length = self.tokens[closed + 1], self.tokens[opened + 1], closed - opened - 1
+        is_statement = self.tokens[self._levels[-1].opened] not in _BRACKETS
+        if following != b"=" and not (following == b"," and is_statement):
+            return False
+        is_literal = length == 1 and (_is_number(first) or first[:1] in b"'\"")
+        is_append = length == 4 and first == b"#" and self.tokens[closed - 2 : closed] == [b"+", b"1"]
+        return not (is_literal or is_append)
+
+
+def _is_number(token: bytes) -> bool:
+    return token[:1].isdigit()
+
+
+def _begins_number(token: bytes) -> bool:
+    return token == b"#" or _is_number(token)

@@ -1,0 +1,230 @@
+"""The commands for sets. Results and errors are those of Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, filterfalse
+
+from txraft.kv.store.calls import (
+    COUNTED_KEYS,
+    SLICE_MEMBERS,
+    Access,
+    Call,
+    CallRefused,
+    Given,
+    choose,
+    count_of,
+    in_slices,
+    integer,
+    scan_filter,
+    scanned,
+)
+from txraft.kv.store.containers import PlainSet
+from txraft.kv.store.values import SYNTAX_ERROR, Keyspace, Refused, SetResult, parse_integer
+
+_EMPTY = PlainSet()
+
+
+def _members(keys: Keyspace, key: bytes) -> PlainSet:
+    found = keys.find(key, PlainSet)
+    return _EMPTY if found is None else found
+
+
+def _sadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    key, *added = arguments
+    members = keys.to_change(key, PlainSet)
+    count = members.add_all(added)
+    if count:
+        keys.changed(key, members, b"sadd")
+    return count
+
+
+def _srem(keys: Keyspace, arguments: Sequence[bytes], event: bytes = b"srem") -> object:
+    key, *removed = arguments
+    members = keys.to_change(key, PlainSet)
+    count = members.remove_all(removed)
+    if count:
+        keys.changed(key, members, event)
+    return count
+
+
+def _sismember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return int(arguments[1] in _members(keys, arguments[0]))
+
+
+def _smismember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    members = _members(keys, arguments[0])
+    return [int(member in members) for member in arguments[1:]]
+
+
+def _smembers(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return SetResult(_members(keys, arguments[0]))
+
+
+def _scard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return len(_members(keys, arguments[0]))
+
+
+def _smove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    source, destination, member = arguments
+    is_member = member in _members(keys, source)
+    # Redis looks at the destination only if there is a source.
+    if keys.holds(source):
+        _members(keys, destination)
+    if not is_member:
+        return 0
+    if source != destination:
+        _srem(keys, (source, member))
+        _sadd(keys, (destination, member))
+    return 1
+
+
+def _spop(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    seed, key, *counts = arguments
+    if len(counts) > 1:
+        raise CallRefused(SYNTAX_ERROR)
+    count = count_of(counts[0]) if counts else 1
+    members = _members(keys, key)
+    chosen = choose(members, count, seed)
+    if len(chosen) == len(members):
+        keys.changed(key, _EMPTY, b"spop")
+    else:
+        _srem(keys, (key, *chosen), b"spop")
+    if counts:
+        return SetResult(chosen)
+    return chosen[0] if chosen else None
+
+
+def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    seed, key, *counts = arguments
+    if len(counts) > 1:
+        raise CallRefused(SYNTAX_ERROR)
+    count = integer(counts[0]) if counts else 1
+    chosen = choose(_members(keys, key), count, seed)
+    if counts:
+        return chosen
+    return chosen[0] if chosen else None
+
+
+def _distinct(keys: Keyspace, names: Sequence[bytes]) -> list[PlainSet]:
+    """Return the sets of these keys, each once. A request may name a large set thousands of times."""
+    return [_members(keys, name) for name in dict.fromkeys(names)]
+
+
+def _of_intersection(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
+    """Return the set whose members to go through, and the others. Version 2 has the order of the first set."""
+    sets = _distinct(keys, names)
+    first, *others = sorted(sets, key=len) if keys.version >= 3 else sets
+    return first, sorted(others, key=len)
+
+
+def _of_difference(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
+    return _members(keys, names[0]), _distinct(keys, names[1:])
+
+
+def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
+    for other in others:
+        members = list(filter(other.__contains__, members))
+    return members
+
+
+def _difference(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
+    """Cost for each other set: its size, or that of `members` if that is less."""
+    left = dict.fromkeys(members)
+    for other in others:
+        for member in left.keys() & other.keys():
+            del left[member]
+    return left
+
+
+Operands = Callable[[Keyspace, Sequence[bytes]], tuple[PlainSet, list[PlainSet]]]
+Combine = Callable[[Iterable[bytes], Sequence[Mapping[bytes, int]]], Iterable[bytes]]
+
+
+def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    members = list(chain.from_iterable(_distinct(keys, arguments)))
+    found: dict[bytes, None] = {}
+
+    def new(part: slice) -> Iterable[bytes]:
+        added = dict.fromkeys(filterfalse(found.__contains__, members[part]))
+        found.update(added)
+        return added
+
+    return in_slices(len(members), new, SetResult)
+
+
+def _filtered(
+    operands: Operands, combine: Combine, make: Callable[[list[bytes]], object] = SetResult
+) -> Callable[[Keyspace, Sequence[bytes]], object]:
+    def find(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+        first, others = operands(keys, arguments)
+        members = list(first)
+        # They may change between two slices.
+        fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
+        return in_slices(len(members), lambda part: combine(members[part], fixed), make)
+
+    return find
+
+
+def _sintercard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    """SINTERCARD numkeys key... [LIMIT limit]"""
+    count = parse_integer(arguments[0]) or 0
+    if count < 1:
+        return Refused(b"ERR numkeys should be greater than 0")
+    if count >= len(arguments):
+        return Refused(b"ERR Number of keys can't be greater than number of args")
+    limit, options = 0, arguments[count + 1 :]
+    for at in range(0, len(options), 2):
+        if options[at].upper() != b"LIMIT" or at + 1 == len(options):
+            return SYNTAX_ERROR
+        limit = count_of(options[at + 1], Refused(b"ERR LIMIT can't be negative"))
+    find = _filtered(_of_intersection, _intersection, lambda found: min(len(found), limit or len(found)))
+    return find(keys, arguments[1 : count + 1])
+
+
+def _store(keys: Keyspace, destination: bytes, members: Iterable[bytes], event: bytes) -> int:
+    made = PlainSet()
+    made.add_all(members)
+    keys.remove(destination, None if made else b"del")
+    keys.changed(destination, made, event)
+    return len(made)
+
+
+def _sunionstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], chain.from_iterable(_distinct(keys, arguments[1:])), b"sunionstore")
+
+
+def _sinterstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], _intersection(*_of_intersection(keys, arguments[1:])), b"sinterstore")
+
+
+def _sdiffstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return _store(keys, arguments[0], _difference(*_of_difference(keys, arguments[1:])), b"sdiffstore")
+
+
+def _sscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    matches, members = scan_filter(arguments[1:]), list(_members(keys, arguments[0]))
+    return scanned(members, matches)
+
+
+_ALL_KEYS = (1, -1, 1)
+
+CALLS = (
+    Call("sadd", -3, Access.WRITE, _sadd, grows=True),
+    Call("scard", 2, Access.READ, _scard),
+    Call("sdiff", -2, Access.READ, _filtered(_of_difference, _difference), _ALL_KEYS),
+    Call("sdiffstore", -3, Access.WRITE, _sdiffstore, _ALL_KEYS, grows=True),
+    Call("sinter", -2, Access.READ, _filtered(_of_intersection, _intersection), _ALL_KEYS),
+    Call("sintercard", -3, Access.READ, _sintercard, COUNTED_KEYS, since=3),
+    Call("sinterstore", -3, Access.WRITE, _sinterstore, _ALL_KEYS, grows=True),
+    Call("sismember", 3, Access.READ, _sismember),
+    Call("smembers", 2, Access.READ, _smembers),
+    Call("smismember", -3, Access.READ, _smismember),
+    Call("smove", 4, Access.WRITE, _smove, (1, 2, 1)),
+    Call("spop", -2, Access.WRITE, _spop, given=Given.SEED),
+    Call("srandmember", -2, Access.READ, _srandmember, given=Given.SEED),
+    Call("srem", -3, Access.WRITE, _srem),
+    Call("sscan", -3, Access.READ, _sscan),
+    Call("sunion", -2, Access.READ, _sunion, _ALL_KEYS),
+    Call("sunionstore", -3, Access.WRITE, _sunionstore, _ALL_KEYS, grows=True),
+)

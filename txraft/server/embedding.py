@@ -1,0 +1,445 @@
+"""
+A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
+
+A server that fails doesn't end the program. It leaves the program's event loop and signal handlers alone. It logs to
+Python's `logging`, unless the program has set up Twisted's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from twisted.application.service import Service
+from twisted.internet.asyncioreactor import AsyncioSelectorReactor
+from twisted.internet.base import ReactorBase
+from twisted.internet.defer import Deferred, DeferredList, fail, succeed
+from twisted.internet.threads import blockingCallFromThread
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.client.deferred import DeferredClient, is_other_thread
+from txraft.client.driver import FORKED
+from txraft.client.threads import HomeLoop
+from txraft.config import embedded
+from txraft.config.plugins import plugin_of
+from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
+from txraft.interfaces import IStateMachinePlugin
+from txraft.net.addresses import format_address
+from txraft.node import RaftNode
+from txraft.server import processes
+from txraft.server.service import FrontEnd, ServerService
+from txraft.server.stdlib_log import forward_log
+from txraft.server.tap import Plan, make_plan, make_server
+from txraft.typed.machine import Machine
+from txraft.typed.plugin import TypedPlugin
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Path = str | os.PathLike[str]
+Served = type[Machine] | IStateMachinePlugin
+
+POLL_S = 0.1
+"""How often a worker looks whether the worker that runs the server has ended."""
+LOCKING_S = 3.0
+"""How long a worker that has bound the ports may take to lock the data directory."""
+
+_log = Logger()
+
+
+class RaftService(Service):
+    """
+    One server of a cluster, as a Twisted service.
+
+        server = RaftService("raft.conf", Bank)
+        server.startService()
+        balance = await server.call(Bank.deposit, "ann", 20)
+
+    It can be started again after a stop, and after a failure.
+
+    :param path: the configuration file. Without one, leave it out: `RaftService(Bank, data_dir="bank-data")`.
+    :param machine: the class of the state machine, or a plugin. It replaces the key `state_machine`.
+    :param reactor: None for the installed one.
+    :param user: as which `call` and `watch` log in, with this `password`. Empty: the cluster has no users.
+    :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
+    :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
+    """
+
+    node: RaftNode
+
+    def __init__(
+        self,
+        path: Path | Served | None = None,
+        machine: Served | None = None,
+        reactor: Any = None,
+        user: str = "",
+        password: str = "",
+        **settings: object,
+    ) -> None:
+        if machine is None and not isinstance(path, str | os.PathLike):
+            path, machine = None, path
+        if machine is None or isinstance(path, type):
+            raise TypeError("pass the machine's class, after the file if there is one: ('raft.conf', Bank)")
+        # The program may change its directory before the start.
+        self._path = None if path is None else os.path.abspath(cast(Path, path))
+        self._overrides = embedded.as_overrides(settings)
+        self._pid = os.getpid()
+        self._machine = machine
+        self._login = user, password
+        self._reactor = reactor
+        self._server: ServerService | None = None
+        self._client: DeferredClient[Any] | None = None
+        self._stopped: Deferred[Any] = succeed(None)
+        self._why_stopped = "this server hasn't been started"
+
+    def startService(self) -> None:
+        """
+        Start the server. It needs some time to find or elect a leader, and calls wait for that.
+
+        :raises CannotStart: the configuration is wrong, a port is in use, or the data can't be used.
+        """
+        plan = self._plan()
+        self._start_server(plan)
+        self._start_client(plan)
+        super().startService()
+
+    def _plan(self) -> Plan:
+        if self._server is not None or not self._stopped.called:
+            raise CannotStart("this server is still running; wait for the Deferred that stopService returns")
+        if self._reactor is None:
+            from twisted.internet import reactor
+
+            self._reactor = reactor
+        self._pid = os.getpid()
+        forward_log()
+        try:
+            plugin = plugin_of(self._machine, repr(self._machine))
+            return make_plan(self._path, self._overrides, plugin)
+        except (ConfigError, CannotStart) as error:
+            raise CannotStart(str(error).replace("--set ", "the argument ")) from None
+
+    def _start_server(self, plan: Plan) -> None:
+        made = make_server(plan, self._reactor)
+        self.node = made.node
+        self._server = ServerService(
+            made.node, made.parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
+        )
+        try:
+            self._server.privilegedStartService()
+            self._server.startService()
+        except CannotStart:
+            self._why_stopped = "this server couldn't start"
+            self._stop_server()
+            raise
+        if self._server is not None:
+            config = plan.config
+            ports = [config.rpc_port, config.http_server_port, config.metrics_port]
+            ports += [config.manhole_port, config.manhole_ssh_port]
+            ports += [port for part in made.parts if isinstance(part, FrontEnd) for port in part.port_numbers()]
+            processes.own(self._server, config, filter(None, ports))
+            self._tell_tools(plan)
+
+    def _tell_tools(self, plan: Plan) -> None:
+        """Let commands such as `raftctl recover` know the settings and the state machine."""
+        config, reference = plan.config, embedded.reference_to(self._machine)
+        try:
+            embedded.write_settings(config, reference)
+        except OSError as error:
+            _log.warn("the settings for raftctl can't be written: {error}", error=str(error))
+        if "state_machine" in config.places and config.state_machine not in (reference, plan.plugin.name) and reference:
+            _log.warn(
+                "{where}: this program runs {reference}, but raftctl takes state_machine={value}; correct that line",
+                where=config.places["state_machine"],
+                reference=reference,
+                value=config.state_machine,
+            )
+
+    def _start_client(self, plan: Plan) -> None:
+        if isinstance(plan.plugin, TypedPlugin):
+            address = format_address(plan.config.rpc_bind_ip, plan.config.client_port)
+            user, password = self._login
+            self._client = DeferredClient(
+                self._reactor, plan.plugin.machine, address, tls_dir=plan.config.tls_dir, user=user, password=password
+            )
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop the server. Fires when its ports and files are closed. Calls without a result fail."""
+        super().stopService()
+        # A forked child shares the sockets, and would end the connections of its parent.
+        if self._pid != os.getpid():
+            return succeed(None)
+        self._stop("this server has stopped")
+        return DeferredList([self._stopped])
+
+    def _stop(self, why: str) -> None:
+        """Stop everything, unless that has already begun."""
+        if self._server is not None or self._client is not None:
+            self._why_stopped = why
+            client, self._client = self._client, None
+            self._stop_server(None if client is None else partial(client.close, why))
+
+    def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
+        server, self._server = self._server, None
+        # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
+        if server is not None:
+            self._stopped = Deferred().addCallback(lambda _: processes.disown(server))
+        stopped = self._stopped
+        if end_calls is not None:
+            end_calls()
+        if server is not None:
+            server.stopService().chainDeferred(stopped)
+
+    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
+        """
+        Carry out a command, or answer a query, whichever server leads. Fires with the method's result, or fails with
+        its exception.
+
+        Fails with `Stopped` if this server isn't running, and otherwise like the calls of `txraft.client.connect`.
+
+        :param method: such as `Bank.deposit`.
+        :raises TypeError: the arguments are wrong.
+        """
+        if self._client is None:
+            return fail(Stopped(self._why_stopped))
+        self._require_own_process()
+        return self._client.call(method, *args, **kwargs)
+
+    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """
+        Do the same as `call` from another thread than the reactor's. Return the result, or raise the exception.
+
+        :raises RuntimeError: this is the reactor's thread, or another process.
+        """
+        if self._client is None:
+            raise Stopped(self._why_stopped)
+        self._require_own_process()
+        if not is_other_thread(self._reactor):
+            raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
+        call: Any = partial(self.call, method, *args, **kwargs)
+        return cast(R, blockingCallFromThread(self._reactor, call))
+
+    def watch(
+        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]:
+        """
+        Yield the result of a query now, and again whenever it has changed. For coroutines that Twisted runs.
+
+        See `txraft.client.AsyncClient.watch`.
+
+        :raises Stopped: this server isn't running.
+        """
+        if self._client is None:
+            raise Stopped(self._why_stopped)
+        self._require_own_process()
+        return self._client.watch(method, *args, **kwargs)
+
+    def _require_own_process(self) -> None:
+        if self._pid != os.getpid():
+            raise RuntimeError(FORKED)
+
+
+def serve(
+    path: Path | Served | None = None,
+    machine: Served | None = None,
+    user: str = "",
+    password: str = "",
+    **settings: object,
+) -> AsyncServer:
+    """
+    Run one server of a cluster in asyncio.
+
+        async with txraft.serve("raft.conf", Bank) as server:
+            await server.call(Bank.deposit, "ann", 20)
+
+    Or without a file: `serve(Bank, data_dir="bank-data")`.
+
+    The start raises `CannotStart`. See `RaftService`, also for the parameters. A plugin's own ports stay closed; call
+    `server.node.propose` instead.
+    """
+    return AsyncServer(RaftService(path, machine, None, user, password, **settings))
+
+
+class AsyncServer:
+    """
+    What `serve` returns. It runs inside of `async with`, on that event loop. Other threads may call it, too.
+
+    The workers of gunicorn or uvicorn share one server of a typed machine. The first one runs it. The others send it
+    their calls, and one of them runs it when the first has ended.
+
+    To wait for a Deferred of `node`, use `await deferred.asFuture(loop)`.
+    """
+
+    def __init__(self, service: RaftService) -> None:
+        self._service = service
+        self._home: HomeLoop | None = None
+        self._standby: asyncio.Task[FatalError | None] | None = None
+
+    async def __aenter__(self) -> Self:
+        service = self._service
+        self._home, self._standby = HomeLoop(), None
+        self._reactor = service._reactor = LoopReactor(self._home.loop)
+        try:
+            plan = service._plan()
+            if owner := await self._start_or_join(plan):
+                _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
+                self._standby = asyncio.create_task(self._take_over(plan))
+            service._start_client(plan)
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def _start_or_join(self, plan: Plan) -> int | None:
+        """Start the server, and return None. Or return the process id of another worker that runs it."""
+        deadline = self._reactor.seconds() + LOCKING_S
+        while True:
+            try:
+                self._service._start_server(plan)
+                return None
+            except CannotStart as error:
+                may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
+                if not (may_join and processes.is_port_in_use(error) and self._reactor.seconds() < deadline):
+                    raise
+            await asyncio.shield(DeferredList([self._service._stopped]).asFuture(asyncio.get_running_loop()))
+            if owner := processes.other_owner(plan.config):
+                return owner
+            await asyncio.sleep(POLL_S)
+
+    async def _take_over(self, plan: Plan) -> FatalError | None:
+        """Run the server when no other worker does. Return why that has failed, or None."""
+        try:
+            while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan):
+                await asyncio.sleep(POLL_S)
+        except CannotStart as error:
+            _log.critical("this worker can't take over the server: {error}", error=str(error))
+            self._service._stop(f"this server couldn't start: {error}")
+            return FatalError(str(error))
+        self._standby = None
+        return None
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._home is None or self._home.is_forked:
+            return
+        if self._standby is not None:
+            self._standby.cancel()
+        try:
+            await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
+        finally:
+            await self._reactor.close()
+
+    @property
+    def node(self) -> RaftNode:
+        """
+        The server itself. Its `failure` says why it has failed, and is None if it hasn't.
+
+        :raises Stopped: another worker runs the server.
+        """
+        if self._standby is not None:
+            raise Stopped("another worker of this program runs the server; use `call` or `watch`")
+        return self._service.node
+
+    async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
+        return await self._at_home().run(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+
+    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """
+        Do the same as `call` from another thread, such as that of a `def` endpoint, and wait for the result.
+
+        :raises RuntimeError: this is the thread of the server's event loop, or another process.
+        """
+        result: R = self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+        return result
+
+    async def watch(
+        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]:
+        """
+        Yield the result of a query now, and again whenever it has changed. Fails with `Stopped` like `call`.
+
+        See `txraft.client.AsyncClient.watch`.
+        """
+        results = self._service.watch(method, *args, **kwargs)
+        while True:
+            yield await self._at_home().run(_outcome_of, lambda: Deferred.fromCoroutine(_next_of(results)))
+
+    async def when_failed(self) -> FatalError:
+        """Wait until this server fails, and return the reason. It doesn't fail when you stop it."""
+        return await self._at_home().run(self._failure)
+
+    async def _failure(self) -> FatalError:
+        if self._standby is not None and (failure := await asyncio.shield(self._standby)):
+            return failure
+        return await _outcome_of(self.node.when_failed)
+
+    def _at_home(self) -> HomeLoop:
+        if self._home is None:
+            raise Stopped(self._service._why_stopped)
+        return self._home
+
+
+async def _next_of(results: AsyncGenerator[R, None]) -> R:
+    return await anext(results)
+
+
+async def _outcome_of(begin: Callable[[], Deferred[R]]) -> R:
+    """Wait for the Deferred that `begin` returns. If the task is cancelled, so is the Deferred."""
+    # In a tuple, because a future refuses some exceptions, such as StopIteration.
+    outcome: Any
+    [outcome] = await begin().addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
+    if isinstance(outcome, Failure):
+        outcome.raiseException()
+    return cast(R, outcome)
+
+
+async def _wait_until_done(future: asyncio.Future[Any]) -> None:
+    """
+    Wait for a future, even if this task is cancelled meanwhile. The cancellation counts afterwards.
+
+    The loop may end right after the task, and would leave behind what isn't done, such as a locked data directory.
+    """
+    cancellation = None
+    while not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation
+
+
+class LoopReactor(AsyncioSelectorReactor):
+    """
+    A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
+
+    It isn't installed. So each server can have its own, on any loop, and beside any other reactor.
+    """
+
+    _registerAsIOThread = False
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop)
+        self.startRunning(installSignalHandlers=False)
+
+    def installWaker(self) -> None:
+        """Do nothing: asyncio wakes up by itself."""
+
+    def crash(self) -> None:
+        """Stop, but don't stop the loop."""
+        ReactorBase.crash(self)
+
+    async def close(self) -> None:
+        """Drop all timers and connections, and end all threads."""
+        for call in self.getDelayedCalls():
+            call.cancel()
+        self.disconnectAll()
+        # A thread may still look up a host name, and the loop must not wait for it. The program may use all threads of
+        # the loop's own executor.
+        executor = ThreadPoolExecutor(1)
+        stopping = asyncio.get_running_loop().run_in_executor(executor, self.getThreadPool().stop)
+        executor.shutdown(wait=False)
+        await asyncio.wait([stopping])

@@ -1,0 +1,403 @@
+"""
+The services that start and stop a server: `ServerService` in any program, and `ServerProcess` in a process of its own.
+
+A port in use is found before anything is created on disk.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import socket
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn, cast
+
+from twisted.application.service import MultiService, Service
+from twisted.internet import tcp
+from twisted.internet.defer import Deferred, execute, gatherResults
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.components import Componentized
+from zope.interface import implementer
+
+from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
+from txraft.net.addresses import format_address
+from txraft.node import RaftNode
+from txraft.node.memory import recent_memory_reasons
+from txraft.node.replay_watch import SKIP_ADVICE, ReplayWatch
+from txraft.server.open_files import LimitedFactory, Peers
+from txraft.server.supervision import notify
+
+log = Logger()
+
+BACKLOG = 4096
+"""How many new connections wait at a port while the server is busy. The system may allow fewer (`somaxconn`)."""
+
+OTHERS_START_S = 2.0
+"""How long the other servers of a new cluster may need to start."""
+LEADER_POLL_S = 0.02
+FILE_CHECK_S = 5.0
+"""How often to look for deleted files."""
+
+
+class StartFailure(SystemExit, Exception):
+    """
+    The server can't start. The reason is already in the log.
+
+    It is an `Exception`, so `twistd` cleans up: it removes the pid file, and a daemon tells its parent process. It is
+    also a `SystemExit`, so Python ends the process with exit status 1 and prints no traceback.
+    """
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.code = 1
+
+
+def exit_with_status_1() -> None:
+    """Make the process end with exit status 1 after the reactor has stopped and `twistd` has cleaned up."""
+    # twistd has no other way to set the exit status: it ignores errors while the reactor stops.
+    atexit.register(_exit_now)
+
+
+def _exit_now() -> NoReturn:
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(1)
+
+
+class ServerService(MultiService):
+    """
+    One server of a cluster.
+
+    :param on_failure: called if the node fails. The reason is already in the log.
+    """
+
+    def __init__(self, node: RaftNode, parts: Sequence[Part], on_failure: Callable[[], object]) -> None:
+        super().__init__()
+        self._node = node
+        self._on_failure = on_failure
+        for part in parts:
+            part.setServiceParent(self)
+
+    def startService(self) -> None:
+        """
+        Start all parts.
+
+        :raises CannotStart: a part can't start. Those before it have started.
+        """
+        super().startService()
+        self._node.when_failed().addCallback(self._failed)
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
+        stop: Callable[[], Deferred[Any]] = super().stopService
+        successor = _successor(self._node)
+        if successor is None:
+            return stop()
+        log.info("transferring the leadership to {successor} before the stop", successor=successor)
+        transfer = self._node.transfer_leadership(successor)
+        transfer.addErrback(lambda failure: log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()))
+        return transfer.addCallback(lambda _: stop())
+
+    def _failed(self, error: FatalError) -> None:
+        advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
+        log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=advice)
+        self._on_failure()
+
+
+def _successor(node: RaftNode) -> str | None:
+    """Return the connected voter with the longest log, or None if there is none, or `node` doesn't lead."""
+    status = node.status()
+    if status.role != "leader":
+        return None
+    timeout_s = node.settings.max_election_timeout / 1000
+    voters = {
+        member.server_id: member.match_index or 0
+        for member in status.members
+        if member.role == "voter" and member.link == "connected" and (member.silent_s or 0) < timeout_s
+    }
+    return status.transfer_to or max(voters, key=voters.__getitem__, default=None)
+
+
+class ServerProcess(ServerService):
+    """
+    A server in a process of its own.
+
+    If the server can't start, or fails later, the process logs one line and ends with exit status 1.
+
+    :param join_process: called with the `Application` of the process, before `twistd` begins to log.
+    """
+
+    def __init__(
+        self, reactor: Any, node: RaftNode, parts: Sequence[Part], join_process: Callable[[Componentized], None]
+    ) -> None:
+        super().__init__(node, parts, self._end_process)
+        self._reactor = reactor
+        self._join_process = join_process
+
+    def setServiceParent(self, parent: Any) -> None:
+        """Become a part of `parent`. `twistd` calls this before it begins to log, or forks."""
+        if isinstance(parent, Componentized):
+            self._join_process(parent)
+        super().setServiceParent(parent)
+
+    def privilegedStartService(self) -> None:
+        """Bind the ports."""
+        self._try(super().privilegedStartService)
+
+    def startService(self) -> None:
+        """Start all parts. Tell systemd when the ports accept clients."""
+        self._try(super().startService)
+        accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]
+        gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop all parts."""
+        notify("STOPPING=1")
+        return super().stopService()
+
+    def _try(self, start: Callable[[], None]) -> None:
+        try:
+            start()
+        except CannotStart as error:
+            log.critical("cannot start: {problem}", problem=str(error))
+            raise StartFailure(f"cannot start: {error}") from error
+
+    def _end_process(self) -> None:
+        exit_with_status_1()
+        # The node may fail before the reactor runs, and then reactor.stop() would raise.
+        self._reactor.callWhenRunning(self._reactor.stop)
+
+
+class Part(MultiService):
+    """
+    A part of the server. If one of its children can't start, the whole server doesn't, with `CannotStart`.
+
+    :param where: the line of raft.conf that is to blame then, such as that of a port. For a default, its key.
+    """
+
+    def __init__(self, where: str) -> None:
+        super().__init__()
+        self._where = where
+
+    def privilegedStartService(self) -> None:
+        """Bind the ports that need privileges."""
+        self._try(super().privilegedStartService)
+
+    def startService(self) -> None:
+        """Start the children."""
+        self._try(super().startService)
+
+    def _try(self, start: Callable[[], None]) -> None:
+        try:
+            start()
+        except (TxraftError, OSError, CannotListenError) as error:
+            raise CannotStart(f"{self._where}: {error}") from error
+
+
+class FrontEnd(Part):
+    """
+    The service of the state machine. Its ports accept connections as soon as there is a leader.
+
+    So the first command of a script doesn't fail. Earlier connections wait in the operating system's queue. If no
+    leader is elected in time, clients are accepted all the same, and get an error. A server that belongs to no cluster
+    accepts them at once.
+
+    :param secure: wraps the factory of each port, so that its connections have TLS.
+    :param check: gets the address of each port that was opened. Raises `TxraftError` if it must not be open.
+    :ivar accepting: fires when the ports accept connections.
+    """
+
+    def __init__(
+        self,
+        where: str,
+        reactor: Any,
+        node: RaftNode,
+        secure: Callable[[IProtocolFactory], IProtocolFactory],
+        check: Callable[[str, int], None] = lambda host, port: None,
+    ) -> None:
+        super().__init__(where)
+        self._secure = secure
+        self._check = check
+        self._reactor = reactor
+        self._node = node
+        self._ports: list[IListeningPort] = []
+        self.accepting: Deferred[None] = Deferred()
+
+    def startService(self) -> None:
+        """Start the children, and accept connections later."""
+        super().startService()
+        election_s = 2 * self._node.settings.max_election_timeout / 1000
+        self._accept(self._reactor.seconds() + OTHERS_START_S + election_s)
+
+    def _try(self, start: Callable[[], None]) -> None:
+        before = self._listening()
+        super()._try(lambda: self._start_checked(start, before))
+        for port in self._listening() - before:
+            self._reactor.removeReader(port)
+            # Twisted's default is 50. Listening again changes only that.
+            if isinstance(port, tcp.Port):
+                cast(Any, port).socket.listen(BACKLOG)
+            port.factory = LimitedFactory(self._secure(port.factory), Peers.CLIENTS)
+            self._ports.append(port)
+
+    def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
+        start()
+        opened = self._listening() - before
+        try:
+            for address in [port.getHost() for port in opened]:
+                # A Unix socket has neither.
+                if hasattr(address, "host"):
+                    self._check(address.host, address.port)
+        except TxraftError:
+            for port in opened:
+                port.stopListening()
+            raise
+
+    def port_numbers(self) -> list[int]:
+        """Return the TCP ports that the service has opened."""
+        addresses: list[Any] = [port.getHost() for port in self._ports]
+        return [address.port for address in addresses if hasattr(address, "port")]
+
+    def _listening(self) -> set[Any]:
+        return {reader for reader in self._reactor.getReaders() if IListeningPort.providedBy(reader)}
+
+    def _accept(self, deadline: float) -> None:
+        if not self.running:
+            return
+        raft = self._node.live_raft()
+        is_waiting = raft is not None and raft.leader_id is None and raft.server_id in raft.membership.members
+        if is_waiting and self._reactor.seconds() < deadline:
+            self._reactor.callLater(LEADER_POLL_S, self._accept, deadline)
+            return
+        for port in self._ports:
+            self._reactor.addReader(port)
+        self.accepting.callback(None)
+
+
+class DeathWatch(Service):
+    """Says why the process may die: at an entry of the log, or for lack of memory. It must start after the node."""
+
+    def __init__(self, node: RaftNode, data_dir: str) -> None:
+        self._node = node
+        self._data_dir = data_dir
+        node.checks.append(recent_memory_reasons)
+
+    def startService(self) -> None:
+        """Watch the replay of the log, and log where the last one has ended."""
+        super().startService()
+        raft = self._node.live_raft()
+        if raft is not None and raft.applied_index < raft.log.last_index:
+            self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index)
+
+
+class FileCheck(Service):
+    """Looks regularly whether somebody has deleted files of the running server, and has them written again."""
+
+    def __init__(self, reactor: Any, node: RaftNode) -> None:
+        self._check = LoopingCall(node.snapshots.restore_files)
+        self._check.clock = reactor
+
+    def startService(self) -> None:
+        """Start to check."""
+        super().startService()
+        self._check.start(FILE_CHECK_S)
+
+    def stopService(self) -> None:
+        """Stop to check."""
+        super().stopService()
+        if self._check.running:
+            self._check.stop()
+
+
+class Greeting(Service):
+    """Logs which server has started, and warnings about its configuration."""
+
+    def __init__(self, summary: str, warnings: Callable[[], Sequence[str]]) -> None:
+        self._summary = summary
+        self._warnings = warnings
+
+    def startService(self) -> None:
+        """Log."""
+        super().startService()
+        log.info("{summary}", summary=self._summary)
+        for sentence in self._warnings():
+            log.warn("{sentence}", sentence=sentence)
+
+
+def unchanged(factory: IProtocolFactory) -> IProtocolFactory:
+    """Return a factory as it is: its connections aren't encrypted."""
+    return factory
+
+
+@implementer(IStreamServerEndpoint)
+class ReservedPort(Service):
+    """
+    A TCP port. The service binds it when it starts, and accepts connections after `listen`.
+
+    So a port in use is found before the node creates its data directory, although the node listens only afterwards.
+
+    :param secure: wraps the factory of the connections, so that they have TLS.
+    :param peers: who connects to this port.
+    """
+
+    def __init__(
+        self,
+        reactor: Any,
+        host: str,
+        port: int,
+        secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
+        peers: Peers = Peers.OPERATORS,
+    ) -> None:
+        self._reactor = reactor
+        self._secure = secure
+        self._peers = peers
+        self._host = host
+        self._port = port
+        self._socket: socket.socket | None = None
+
+    def privilegedStartService(self) -> None:
+        """
+        Bind the port.
+
+        :raises CannotListenError: it is in use, or this user may not bind it.
+        """
+        try:
+            family, *_, address = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)[0]
+            self._socket = socket.create_server(address, family=family, backlog=BACKLOG)
+        except OSError as error:
+            # The message of create_server repeats the address. Its context has the original error without it.
+            raise CannotListenError(self._host, self._port, error.__context__ or error) from error
+
+    def startService(self) -> None:
+        """Bind the port, unless `privilegedStartService` has already done so."""
+        super().startService()
+        if self._socket is None:
+            self.privilegedStartService()
+
+    def listen(self, protocolFactory: IProtocolFactory) -> Deferred[IListeningPort]:
+        """Accept connections, including those that arrived since the port was bound."""
+        return execute(self._adopt, protocolFactory)
+
+    def _adopt(self, factory: IProtocolFactory) -> IListeningPort:
+        reserved, self._socket = self._socket, None
+        assert reserved is not None, f"{format_address(self._host, self._port)} is not bound, or served already"
+        with reserved:
+            # The reactor uses a duplicate of this socket.
+            reserved.setblocking(False)
+            limited = LimitedFactory(self._secure(factory), self._peers)
+            port: Any = self._reactor.adoptStreamPort(reserved.fileno(), reserved.family, limited)
+            # Twisted shuts its own sockets down before it closes them, but not adopted ones. Then the port would stay
+            # in use if the program has forked other processes, such as those of a pool.
+            port._shouldShutdown = True
+            return cast(IListeningPort, port)
+
+    def stopService(self) -> None:
+        """Close the port if `listen` was never called. Otherwise, its caller closes it."""
+        super().stopService()
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None

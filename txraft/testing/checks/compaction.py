@@ -1,0 +1,159 @@
+"""Checks log compaction: entries in a snapshot are dropped soon, but not if a follower still needs them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+
+import attrs
+
+from txraft.core.leader import Leader
+from txraft.core.log import ENTRY_OVERHEAD_BYTES
+from txraft.core.progress import Progress
+from txraft.core.raft import Raft, RaftSettings
+from txraft.testing.checks.invariants import require
+from txraft.testing.world.server import Server
+from txraft.testing.world.transfers import SimulatedTransfer
+
+SOON = 20
+"""Number of timers after which a process must have compacted its log."""
+
+PATIENCE = 50
+"""Number of election timeouts without progress after which a leader may give up a follower."""
+
+
+@attrs.define
+class _Sent:
+    """
+    A snapshot that a leader has begun to send.
+
+    :ivar goal_index: the last index of the log at that time.
+    :ivar is_there: whether the receiver has got the snapshot. None while it is being sent.
+    :ivar is_given_up: whether the leader has dropped entries that the receiver needed, because there were too many.
+    """
+
+    leader: Leader
+    progress: Progress
+    goal_index: int
+    is_there: bool | None = None
+    is_given_up: bool = False
+
+
+class Forgetting:
+    """
+    Checks the log compaction of one process.
+
+    :param sizes: the lengths of the commands that this process has written, by index.
+    :param rows: gets the rows of docs/pitfalls.md whose situation was reached.
+    """
+
+    def __init__(self, server: Server, sizes: Mapping[int, int], rows: set[str]) -> None:
+        self._server = server
+        self._sizes = sizes
+        self._rows = rows
+        self._base_index = 0
+        self._overdue_from: int | None = None
+        self._sent: dict[SimulatedTransfer, _Sent] = {}
+
+    def check(self, raft: Raft, newest_index: int) -> None:
+        """
+        Check the log after the server ran.
+
+        :param newest_index: last index in the newest snapshot, or 0 without a snapshot.
+        :raises InvariantBroken: the log keeps too many entries, or too few.
+        """
+        leader = raft.role if isinstance(raft.role, Leader) else None
+        self._check_bound(raft, leader, newest_index)
+        if leader is not None:
+            self._note_transfers(raft, leader, newest_index)
+            if raft.log.base_index > self._base_index:
+                self._check_kept(raft, leader, newest_index)
+        self._base_index = raft.log.base_index
+
+    def _check_bound(self, raft: Raft, leader: Leader | None, newest_index: int) -> None:
+        """Entries in a snapshot may only be kept for followers that are receiving one, and up to a size limit."""
+        node, clock, log = self._server.node, self._server.clock, raft.log
+        stop_index = newest_index - raft.settings.log_keep_entries + 1
+        if log.first_index >= stop_index or newest_index > raft.applied_index:
+            self._overdue_from = None
+            return
+        held_bytes = log.bytes_between(log.first_index, stop_index)
+        is_bounded = held_bytes <= (raft.settings.max_held_bytes if leader is not None else 0)
+        # No time passes for a stopped process, or while the server runs with another disk.
+        is_idle = node is None or node.raft is not raft or node.failure is not None
+        if is_bounded or is_idle or clock is None:
+            self._overdue_from = None
+            return
+        if self._overdue_from is None:
+            self._overdue_from = clock.timers
+        is_soon = clock.timers - self._overdue_from <= SOON
+        require(
+            is_soon,
+            "log entries were kept although a snapshot contains them",
+            raft.server_id,
+            log.first_index,
+            stop_index,
+        )
+
+    def _note_transfers(self, raft: Raft, leader: Leader, newest_index: int) -> None:
+        transport = self._server.transport
+        for transfer in transport.transfers if transport is not None else ():
+            progress = leader.progress.get(transfer.receiver_id)
+            # A server that is being rebuilt gets offers of a snapshot although it has all entries.
+            if (
+                transfer not in self._sent
+                and progress is not None
+                and transfer.is_wanted
+                and not self._is_rebuilt(transfer)
+            ):
+                self._check_new(raft, transfer, progress)
+                self._sent[transfer] = _Sent(leader, progress, raft.log.last_index)
+            sent = self._sent.get(transfer)
+            if sent is not None and sent.is_there is None and not transfer.is_wanted:
+                last_index = transfer.snapshot.meta.last_index
+                sent.is_there = transfer.has_arrived or sent.progress.match_index >= last_index
+            if transfer.is_wanted and transfer.snapshot.meta.last_index < newest_index:
+                self._rows.add("S09")
+
+    def _is_rebuilt(self, transfer: SimulatedTransfer) -> bool:
+        node = self._server.node
+        return node is not None and transfer.receiver_id in node.replicas.status().rebuilding
+
+    def _check_new(self, raft: Raft, transfer: SimulatedTransfer, progress: Progress) -> None:
+        """A leader must not send a snapshot to a follower that already has it."""
+        for other, sent in self._sent.items():
+            is_news = other.snapshot.meta.last_index < transfer.snapshot.meta.last_index
+            is_again = sent.progress is progress and other.has_arrived and not is_news
+            require(not is_again, "a snapshot was sent twice", raft.server_id, transfer.receiver_id, transfer.snapshot)
+
+    def _check_kept(self, raft: Raft, leader: Leader, newest_index: int) -> None:
+        """The log must keep the entries after a snapshot until its receiver has caught up."""
+        settings, base_index = raft.settings, raft.log.base_index
+        # Another receiver may still need the end of what the leader couldn't keep for this one.
+        unkept_index = max(base_index, self._last_unkept(settings, newest_index))
+        for transfer, sent in self._sent.items():
+            progress = sent.progress
+            is_needed = sent.is_there is None or (sent.is_there and progress.match_index < sent.goal_index)
+            is_ours = sent.leader is leader and leader.progress.get(transfer.receiver_id) is progress
+            is_lost = max(progress.silent_ticks, progress.stalled_ticks) >= PATIENCE * settings.max_election_ticks
+            has_index = max(transfer.snapshot.meta.last_index, progress.match_index)
+            if sent.is_given_up or not is_needed or not is_ours or is_lost or base_index <= has_index:
+                continue
+            held_bytes = sum(self._size(index) for index in range(has_index + 1, unkept_index + 1))
+            is_too_much = held_bytes > settings.max_held_bytes
+            facts = (raft.server_id, transfer.receiver_id, has_index, base_index, held_bytes)
+            require(is_too_much, "entries after a snapshot were dropped while it was being sent", *facts)
+            sent.is_given_up = True
+            self._rows.add("S10")
+
+    def _last_unkept(self, settings: RaftSettings, newest_index: int) -> int:
+        """Return the last entry before those that are kept for followers that are a little behind."""
+        index, room = newest_index, settings.max_kept_bytes
+        while index > newest_index - settings.log_keep_entries and self._size(index) <= room:
+            room -= self._size(index)
+            index -= 1
+        return index
+
+    def _size(self, index: int) -> int:
+        """Return what an entry takes in the log, in bytes. One that wasn't written is too large to keep."""
+        return self._sizes[index] + ENTRY_OVERHEAD_BYTES if index in self._sizes else sys.maxsize

@@ -1,0 +1,508 @@
+"""The endings of a simulated run: what the cluster must achieve after all faults, or most of them, have ended."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from twisted.python.failure import Failure
+
+from txraft.core.change import DEPARTURE_TIMEOUTS, Change
+from txraft.core.errors import InvariantBroken
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
+from txraft.errors import CheckRefused, Overloaded
+from txraft.interfaces import Snapshot
+from txraft.node import RaftNode
+from txraft.node.comparison_status import EQUAL
+from txraft.node.identity import REDIAL_S
+from txraft.node.replicas import PATIENCE_S
+from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
+from txraft.testing.checks.arrivals import SLOW_SNAPSHOTS, Arrivals
+from txraft.testing.checks.invariants import require
+from txraft.testing.checks.snapshot_truth import DIRECTORY
+from txraft.testing.faults.schedule import DISKS, NETWORKS
+from txraft.testing.workloads.workload import PROBES, Workload
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.server import Server
+
+LEADER_WITHIN = 10
+COMMIT_WITHIN = 20
+STABLE_FOR = 5
+REPAIR_WITHIN = 40
+PATIENCE = 2
+"""These five are in units of the longest election timeout."""
+
+QUICK_WRITE_S = 0.01
+SUPERVISE_S = 0.05
+CHECKS = 50
+
+Ask = Callable[[RaftNode, tuple[str, ...], Callable[[bool], None]], None]
+
+
+class Endings:
+    """
+    The public methods are the endings: `safety`, `liveness` and `agreement`.
+
+    :param election_s: the longest election timeout.
+    :param ask: sends a client's request to a server, and calls back with whether it was answered.
+    :param restart_failed: restarts servers that stopped because their disk failed.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        workload: Workload,
+        rng: random.Random,
+        election_s: float,
+        ask: Ask,
+        restart_failed: Callable[[], None],
+    ) -> None:
+        self._cluster = cluster
+        self._workload = workload
+        self._rng = rng
+        self._election_s = election_s
+        self._ask = ask
+        self._arrivals = Arrivals(cluster, rng, election_s)
+        self._restart_failed = restart_failed
+        self._is_supervised = False
+
+    def _supervise(self) -> None:
+        """Restart failed servers regularly. An earlier disk failure may stop a server only now."""
+        if self._is_supervised:
+            self._restart_failed()
+            self._cluster.clock.callLater(SUPERVISE_S, self._supervise)
+
+    def repair(self) -> bool:
+        """
+        Remove the members that have lost their disks, as an operator does. That ends all faults, if there are any such.
+
+        Return False if the cluster has lost its majority for good, or has yet to be bootstrapped by lists that differ.
+        """
+        cluster = self._cluster
+        if not cluster.has_committed and len({cluster.listed(server_id) for server_id in cluster.founders}) > 1:
+            return False
+        if not cluster.wiped_members():
+            return cluster.has_committed or cluster.listed(cluster.founders[0]) == cluster.founders
+        self._leave_connected(cluster.ids)
+        for _ in range(REPAIR_WITHIN):
+            wiped, leader = cluster.wiped_members(), cluster.leader()
+            intact = [each for each in cluster.ids if each not in wiped and not self._has_lost_its_log(each)]
+            if not wiped or not cluster.is_quorum(intact):
+                self._is_supervised = False
+                return not wiped
+            if leader is not None:
+                leader.change_membership(Change(removed=tuple(wiped))).addErrback(lambda _: None)
+            cluster.run(self._election_s)
+        raise InvariantBroken(f"servers that had lost their disks were not removed in time: {cluster.wiped_members()}")
+
+    def safety(self) -> None:
+        """Check nothing more: the faults continue to the end."""
+
+    def agreement(self) -> None:
+        """End all faults. All members must soon have applied the same entries, with every acknowledged write."""
+        cluster = self._cluster
+        self._leave_connected(cluster.ids)
+        cluster.elect(self._leader_within_s)
+        self._require_agreement()
+        self._require_room()
+        # A server that was disconnected for long may campaign once more. A leadership transfer may be in progress.
+        cluster.run(self._election_s)
+        self._require_agreement()
+        self._require_stable_leader()
+        self._require_equal_replicas()
+        self._require_removed_know()
+        if self._draw_dispensable_follower() is None:
+            self._add_all_servers()
+        self._remove_a_stopped_server()
+        self._add_all_servers()
+        self._require_snapshot_for_a_follower()
+        self._is_supervised = False
+        members = self._members()
+        self._workload.check_agreement({server_id: cluster.servers[server_id].machine for server_id in members})
+
+    def _require_agreement(self) -> None:
+        limit_s = COMMIT_WITHIN * self._election_s
+        require(
+            self._cluster.run_until(self._have_all_applied_everything, limit_s),
+            "the servers did not agree in time",
+            limit_s,
+        )
+
+    def _require_room(self) -> None:
+        """
+        Every member must find room for commands again. Until then, a leader may transfer its leadership. Pitfalls D08.
+
+        A server may still lack room after the fault has ended. It checks a full disk, or repeats a failed snapshot,
+        only after a pause. That pause must end even if the server has room now, because its log may reach its limit.
+        """
+
+        def unready() -> list[str]:
+            return [
+                server_id
+                for server_id, raft in self._members().items()
+                if not raft.has_room or self._cluster.node(server_id).snapshots.taker.is_pausing(is_urgent=True)
+            ]
+
+        limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
+        has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
+        require(has_room, "a server did not find room for commands in time", limit_s, unready())
+
+    def _require_equal_replicas(self) -> None:
+        """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
+        outcomes: list[Any] = []
+        for _ in range(CHECKS):
+            outcomes.clear()
+            self._cluster.elect(self._leader_within_s).replicas.check().addBoth(outcomes.append)
+            require(self._cluster.run_until(lambda: bool(outcomes), 2 * PATIENCE_S), "a comparison did not end")
+            if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
+                return
+            if isinstance(outcomes[0], Failure) and outcomes[0].check(Overloaded):
+                # An automatic comparison can fill a tiny log. A refusal takes no time, but the snapshot does.
+                self._require_room()
+        require(False, "the replicas were not found equal", outcomes[0])
+
+    def _require_stable_leader(self) -> None:
+        """Without faults, no new election may begin."""
+        before = self._terms()
+        self._cluster.run(STABLE_FOR * self._election_s)
+        require(self._terms() == before, "an election without a fault", before, self._terms())
+
+    def _non_members(self) -> dict[str, RaftNode]:
+        """Return the nodes of all servers that aren't members. All servers must be running."""
+        members = self._member_ids()
+        return {server_id: self._cluster.node(server_id) for server_id in self._cluster.ids if server_id not in members}
+
+    def _is_ahead(self, node: RaftNode) -> bool:
+        """Return whether a server is in a later term than the leader, which is only possible if it isn't a member."""
+        leader = self._cluster.leader()
+        is_known = leader is not None and leader.raft is not None and node.raft is not None
+        return is_known and node.raft.term > leader.raft.term  # type: ignore[union-attr]
+
+    def _require_removed_know(self) -> None:
+        """
+        Removed servers must learn of their removal, and show it in their status. Thesis §4.2.3, pitfalls M09.
+
+        A server in a later term than the leader is left out: it can't follow that leader, and must not depose it.
+        """
+
+        def unaware() -> dict[str, str]:
+            non_members = self._non_members().items()
+            roles = {server_id: node.status().role for server_id, node in non_members if not self._is_ahead(node)}
+            return {server_id: role for server_id, role in roles.items() if role not in ("removed", "passive")}
+
+        limit_s = COMMIT_WITHIN * self._election_s
+        is_told = self._cluster.run_until(lambda: not unaware(), limit_s)
+        require(is_told, "a removed server did not learn of its removal in time", limit_s, unaware())
+
+    def _add_all_servers(self) -> None:
+        """Without faults, every server can be added, whatever happened to it before. Thesis §4.2.1."""
+        non_members = tuple(self._non_members())
+        if non_members:
+            self._require_change(Change(voters=non_members), "a new server was not added in time")
+            self._require_agreement()
+
+    def _draw_dispensable_follower(self) -> str | None:
+        """Return the id of a follower that a quorum doesn't need, or None."""
+        leader = self._cluster.leader()
+        if leader is None or leader.raft is None:
+            return None
+        membership = leader.raft.membership
+        voters = membership.voters if len(membership.voters) >= 3 else ()
+        others = [other for other in (*voters, *membership.learners) if other != leader.settings.server_id]
+        return self._rng.choice(others) if others else None
+
+    def _remove_a_stopped_server(self) -> None:
+        """Remove a stopped server. After its restart, it must ask to learn of its removal. Pitfalls M09."""
+        away = self._draw_dispensable_follower()
+        if away is None:
+            return
+        if self._rng.random() < 0.3:
+            # A learner never campaigns, so it must learn of its removal in another way.
+            self._require_change(Change(learners=(away,)), "a voter did not become a learner in time")
+            self._require_agreement()
+        self._cluster.crash(away, keep="all")
+        self._transfer_to_a_new_server()
+        self._require_change(Change(removed=(away,)), "a stopped server was not removed in time")
+        self._cluster.run((DEPARTURE_TIMEOUTS + 1) * self._election_s)
+        self._cluster.start(away)
+        self._require_removed_know()
+
+    def _transfer_to_a_new_server(self) -> None:
+        """Add a server, and often make it the leader. The stopped server doesn't know it."""
+        newcomers = tuple(self._non_members())
+        if newcomers:
+            self._require_change(Change(voters=newcomers), "a new server was not added in time")
+            leader = self._cluster.leader()
+            if leader is not None and self._rng.random() < 0.5:
+                done: list[object] = []
+                leader.transfer_leadership(self._rng.choice(newcomers)).addBoth(done.append)
+                self._cluster.run_until(lambda: bool(done), COMMIT_WITHIN * self._election_s)
+                self._cluster.elect(self._leader_within_s)
+
+    def _require_change(self, change: Change, otherwise: str) -> None:
+        leader = self._cluster.leader()
+        if leader is None:
+            return
+        limit_s = COMMIT_WITHIN * self._election_s
+        # If a server in a later term is added, there must be a new election. Then the operator repeats the change.
+        for is_last in (False, True) if any(map(self._is_ahead, self._cluster.running())) else (True,):
+            outcome: list[object] = []
+            leader.change_membership(change).addBoth(outcome.append)
+            self._cluster.run_until(lambda outcome=outcome: bool(outcome), limit_s)  # type: ignore[misc]
+            is_made = bool(outcome) and isinstance(outcome[0], Membership)
+            if is_made:
+                return
+            require(not is_last, otherwise, limit_s, change, *outcome)
+            leader = self._cluster.elect(self._leader_within_s)
+
+    def _require_snapshot_for_a_follower(self) -> None:
+        """
+        Without faults, a follower that needs a snapshot must get one.
+
+        That includes a damaged snapshot at the leader, and a read error at the follower. Pitfalls S09, S11.
+        """
+        cluster, leader, away = self._cluster, self._cluster.leader(), self._draw_dispensable_follower()
+        if leader is None or away is None:
+            return
+        cluster.network.partition([away], [other for other in cluster.ids if other != away])
+        self._write_and_take(leader, [member for member in self._member_ids() if member != away])
+        match self._rng.randrange(3):
+            case 0:
+                _spoil(cluster.servers[leader.settings.server_id], self._rng)
+            case 1:
+                cluster.servers[away].disk.fail("pread", self._rng.randint(1, 4), under=DIRECTORY)
+        cluster.network.heal()
+        self._require_agreement()
+
+    def _write_and_take(self, leader: RaftNode, members: Sequence[str]) -> None:
+        """Commit more entries than a leader keeps in its log, and then take a snapshot."""
+        limit_s, count = COMMIT_WITHIN * self._election_s, 2 * PROBES
+        done: list[bool] = []
+        for number in range(count):
+            self._request_until_done(members, self._workload.probe(number), done)
+        is_done = self._cluster.run_until(lambda: len(done) == count, limit_s)
+        require(is_done, "requests were not committed in time", limit_s, members, len(done))
+        taken: list[object] = []
+        leader.take_snapshot().addBoth(taken.append)
+        is_taken = self._cluster.run_until(lambda: bool(taken), limit_s) and isinstance(taken[0], Snapshot)
+        require(is_taken, "a snapshot failed without a fault", leader.settings.server_id, *taken)
+
+    def _members(self) -> dict[str, Raft]:
+        """Return the members' rafts, by server id, as the newest leader sees them. All servers must be running."""
+        rafts = {server_id: self._cluster.node(server_id).raft for server_id in self._member_ids()}
+        return {server_id: raft for server_id, raft in rafts.items() if raft is not None}
+
+    def _member_ids(self) -> tuple[str, ...]:
+        leader = self._cluster.leader()
+        return leader.raft.membership.members if leader is not None and leader.raft is not None else ()
+
+    def _terms(self) -> set[int]:
+        return {raft.term for raft in self._members().values()}
+
+    def _have_all_applied_everything(self) -> bool:
+        rafts = list(self._members().values())
+        leaders = [raft for raft in rafts if raft.role.name == "leader"]
+        # A leader of an earlier term may still lead while the others elect a new one.
+        if len(leaders) != 1 or len(self._terms()) != 1 or leaders[0].log.last_term != leaders[0].term:
+            return False
+        last_index = max(raft.log.last_index for raft in rafts)
+        # Every membership change must end, including its joint phase. Thesis §4.3.
+        return not leaders[0].membership.is_changing and all(raft.applied_index == last_index for raft in rafts)
+
+    @property
+    def _leader_within_s(self) -> float:
+        """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
+        are_founding = any(not node.identity.cluster_id for node in self._cluster.running())
+        return LEADER_WITHIN * self._election_s + (REDIAL_S if are_founding else 0)
+
+    def liveness(self) -> None:
+        """Keep some faults, but connect a majority. It must soon elect a leader and answer all requests."""
+        if not self._cluster.has_committed:
+            # It takes all listed servers to bootstrap a cluster.
+            self._leave_connected(self._cluster.ids)
+            self._cluster.elect(self._leader_within_s)
+        majority = self._draw_majority()
+        self._leave_connected(majority)
+        limit_s = self._leader_within_s
+        self._require_of(majority, lambda: self._leads(majority), "no leader was elected in time", limit_s)
+        done: list[bool] = []
+        for number in range(PROBES):
+            self._request_until_done(majority, self._workload.probe(number), done)
+        limit_s = COMMIT_WITHIN * self._election_s
+        self._require_of(majority, lambda: len(done) == PROBES, "requests were not committed in time", limit_s)
+        self._arrivals.let_one_in(majority, self._make_well)
+        self._is_supervised = False
+
+    def _require_of(self, majority: list[str], holds: Callable[[], bool], otherwise: str, limit_s: float) -> None:
+        """
+        `holds()` must become true in time, if these servers are still a quorum then.
+
+        They may not be, because an earlier request to change the membership can take effect only now.
+
+        A leader outside the majority gets more time while one of these servers receives its snapshot. That leader may
+        have a slow disk, and only a stalled disk makes it step down.
+        """
+        for _ in range(SLOW_SNAPSHOTS):
+            before = self._cluster.record.received_bytes(majority)
+            is_true = self._cluster.run_until(holds, limit_s)
+            leader = self._cluster.leader()
+            is_led_from_outside = leader is not None and leader.settings.server_id not in majority
+            if is_true or not is_led_from_outside or self._cluster.record.received_bytes(majority) == before:
+                break
+        intact = [server_id for server_id in majority if not self._has_lost_its_log(server_id)]
+        require(is_true or not self._cluster.is_quorum(intact), otherwise, limit_s, majority)
+
+    def _has_lost_its_log(self, server_id: str) -> bool:
+        """Return whether a server may have lost its whole log, for all it knows. It must not vote. Pitfalls M21."""
+        node = self._cluster.servers[server_id].node
+        raft = node.raft if node is not None else None
+        return raft is not None and raft.may_have_lost_log and raft.log.last_index == 0
+
+    def _draw_majority(self) -> list[str]:
+        """Return a random smallest quorum. Often it excludes the leader."""
+        ids, leader = self._rng.sample(self._cluster.ids, len(self._cluster.ids)), self._cluster.leader()
+        if leader is not None and self._rng.random() < 0.5:
+            ids.remove(leader.settings.server_id)
+            ids.append(leader.settings.server_id)
+        chosen: list[str] = []
+        while not self._cluster.is_quorum(chosen):
+            chosen.append(ids.pop(0))
+        for server_id in list(chosen):
+            others = [other for other in chosen if other != server_id]
+            chosen = others if self._cluster.is_quorum(others) else chosen
+        return sorted(chosen)
+
+    def _worsen(self, server_id: str) -> None:
+        if self._rng.random() < 0.3:
+            self._cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
+
+    def _leave_connected(self, majority: Sequence[str]) -> None:
+        """
+        End all faults between these servers. The others, and the links to them, may get new faults.
+
+        But no state machine stays slow. A leader outside the majority leads on with a slow one, so requests take long.
+        """
+        cluster = self._cluster
+        for server in cluster.servers.values():
+            server.apply_seconds = 0.0
+        outside = [server_id for server_id in cluster.ids if server_id not in majority]
+        leader = cluster.leader()
+        is_led_from_outside = leader is not None and leader.settings.server_id in outside
+        if outside and self._rng.random() < (0.6 if is_led_from_outside else 0.1):
+            self._leave_one_bridge(majority, outside)
+        else:
+            self._leave_some_links(majority)
+        cluster.network.faults = NETWORKS["good"]
+        for server_id in outside:
+            self._worsen(server_id)
+        for server_id in majority:
+            self._make_well(server_id)
+        self._is_supervised = True
+        self._supervise()
+
+    def _make_well(self, server_id: str) -> None:
+        server = self._cluster.servers[server_id]
+        server.disk_seconds, server.snapshot_seconds = (lambda: 0.001), (lambda: 0.0)
+        server.chunk_seconds, server.clock_rate = 0.0, 1.0
+        server.disk.mend()
+        # A process that isn't restarted keeps its role, its votes and its view of the other servers.
+        if self._rng.random() < 0.5 and self._is_well(server):
+            self._cluster.resume(server_id)
+            return
+        if server.node is not None:
+            self._cluster.crash(server_id, keep="all")
+        self._cluster.start(server_id)
+
+    def _leave_some_links(self, majority: Sequence[str]) -> None:
+        cluster = self._cluster
+        bad = [(a, b) for a in cluster.ids for b in cluster.ids if a != b and not (a in majority and b in majority)]
+        share = self._rng.choice((0.0, 0.0, 0.5, 0.8))
+        cut = [link for link in bad if share and (cluster.network.is_cut(*link) or self._rng.random() < share)]
+        cluster.network.heal()
+        for link in cut:
+            cluster.network.cut(*link)
+
+    def _leave_one_bridge(self, majority: Sequence[str], outside: Sequence[str]) -> None:
+        """
+        Connect the majority to the other servers by a single link, to their leader if they have one.
+
+        The disks of the servers behind that link are dead. A leader there gets answers from a quorum, but can't commit
+        anything, so it must step down. Pitfalls D14, E14.
+        """
+        cluster, leader = self._cluster, self._cluster.leader()
+        leader_id = leader.settings.server_id if leader is not None else ""
+        pier = leader_id if leader_id in outside else self._rng.choice(outside)
+        bridge = {pier, self._rng.choice(majority)}
+        cluster.network.heal()
+        for one in majority:
+            for other in outside:
+                if {one, other} != bridge:
+                    cluster.network.cut(one, other)
+                    cluster.network.cut(other, one)
+        for server_id in outside:
+            if cluster.servers[server_id].node is None:
+                cluster.start(server_id)
+            cluster.resume(server_id)
+            if server_id != pier:
+                cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
+
+    def _is_well(self, server: Server) -> bool:
+        """Return whether a server can work without a restart."""
+        if server.node is None or server.node.failure is not None or server.clock is None:
+            return False
+        raft = server.node.raft
+        if raft is not None and raft.role.name == "leader" and raft.term <= self._cluster.last_loss_term:
+            # This leader relies on data that a disk has lost since, and wouldn't send it again in this term.
+            return False
+        writers = filter(None, (server.writer, server.snapshot_writer))
+        busy_s = max(server.clock.busy_seconds, *(writer.busy_seconds for writer in writers))
+        return server.clock.rate == 1.0 and busy_s < QUICK_WRITE_S
+
+    def _leads(self, majority: Sequence[str]) -> bool:
+        """Return whether a server of the majority leads, or a leader outside it has committed its whole log."""
+        nodes = [self._cluster.node(server_id) for server_id in majority]
+        leader = self._cluster.leader()
+        return any(node.raft is not None and node.raft.role.name == "leader" for node in nodes) or (
+            leader is not None and leader.raft is not None and leader.raft.commit_index >= leader.raft.log.last_index
+        )
+
+    def _request_until_done(self, majority: Sequence[str], words: tuple[str, ...], done: list[bool]) -> None:
+        """
+        Send a request to the leader until it is answered, and then append True to `done`.
+
+        Without a leader, the request goes to a server of the majority. It is repeated after a refusal or a timeout.
+        """
+        attempts, is_done = 0, False
+
+        def ask() -> None:
+            nonlocal attempts
+            attempts += 1
+            leader = self._cluster.leader()
+            is_awake = leader is not None and not self._cluster.is_paused(leader.settings.server_id)
+            node = leader if leader and is_awake else self._cluster.node(self._rng.choice(majority))
+            self._ask(node, words, again)
+            self._cluster.clock.callLater(PATIENCE * self._election_s, ask_if_nothing_came, attempts)
+
+        def again(was_answered: bool) -> None:
+            nonlocal is_done
+            if was_answered and not is_done:
+                is_done = True
+                done.append(True)
+            elif not is_done:
+                self._cluster.clock.callLater(0.01, ask)
+
+        def ask_if_nothing_came(attempt: int) -> None:
+            if attempt == attempts and not is_done:
+                ask()
+
+        ask()
+
+
+def _spoil(server: Server, rng: random.Random) -> None:
+    """Flip a bit in a running server's newest snapshot."""
+    path = max(path for path in server.disk.file_names() if path.endswith(".snapshot"))
+    data = bytearray(server.disk.read_file(path))
+    data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+    server.disk.write_file(path, bytes(data))

@@ -1,0 +1,344 @@
+"""Checks that all state machines apply the same commands, and that snapshots match the log that they replace."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from zope.interface import alsoProvides, implementer
+
+from txraft.core.snapshot import SnapshotMeta
+from txraft.interfaces import (
+    IComparedMachine,
+    IPreparedRestore,
+    IRestoring,
+    ISnapshotImage,
+    IStateMachine,
+    ITimedStateMachine,
+    IVersionedMachine,
+    Snapshot,
+    SnapshotWay,
+)
+from txraft.node.snapshot_taking import TakingSettings
+from txraft.testing.checks.history_truth import Histories
+from txraft.testing.checks.invariants import broken, require
+
+if TYPE_CHECKING:
+    from txraft.testing.world.server import Server
+
+SLICE_S = TakingSettings().snapshot_slice_ms / 1000
+
+Position = tuple[int, int]
+"""
+A place in the log between two steps of a state machine. (7, 0): entry 7 has told it the time. (7, 1): it has applied
+the command of entry 7.
+"""
+
+START: Position = (0, 0)
+
+
+class Record:
+    """
+    The commands and states of all state machines in one cluster.
+
+    :ivar digests: digest of all commands and times up to each position. It must be the same on all servers.
+    :ivar compares: whether servers that start from now on compare their states.
+    :ivar skews: by server id, bytes that change the server's digest, as if its state differed. Another server's
+        snapshot removes them. None: no test does that, so any alarm is a false one.
+    :param new_machine: returns a new machine.
+    :param judging: context manager that ends the run if an invariant is broken in its block.
+    """
+
+    def __init__(self, new_machine: Callable[[], Any], judging: Callable[[], AbstractContextManager[None]]) -> None:
+        self.digests: dict[Position, bytes] = {}
+        self.compares = False
+        self.skews: dict[str, bytes] | None = None
+        self.histories = Histories()
+        self._new_machine = new_machine
+        self._judging = judging
+        self._replaying: Any = None
+        self._replayed = START
+        self._replays: dict[Position, bytes] = {}
+        self._metas: dict[tuple[str, int], SnapshotMeta] = {}
+        self.received: dict[tuple[str, Snapshot], int] = {}
+        """Number of bytes that a server received of a snapshot, over all its restarts."""
+        self.rows: set[str] = set()
+        """Rows of docs/pitfalls.md whose situation was reached. See `txraft.testing.coverage`."""
+        self._steps: dict[Position, tuple[int, bytes | int]] = {}
+        """The time of day of each step, with the command or the elapsed time."""
+        self._states: dict[Position, bytes] = {}
+        self.tables: dict[int, bytes] = {}
+        """Digests of the session table, by log index. See `TrueSessions`."""
+
+    @property
+    def applied_index(self) -> int:
+        """The highest index that any state machine has applied, or 0."""
+        return max(self._steps, default=START)[0]
+
+    def note(self, position: Position, time_ms: int, what: bytes | int, digest: bytes) -> bool:
+        """Record a step. Return False if another server took different steps up to this position."""
+        self._steps.setdefault(position, (time_ms, what))
+        return self.digests.setdefault(position, digest) == digest
+
+    def note_state(self, position: Position, chunks: Sequence[bytes]) -> bool:
+        """Record a state. Return False if another server had a different state at this position."""
+        digest = _digest(chunks)
+        return self._states.setdefault(position, digest) == digest
+
+    def received_bytes(self, server_ids: Sequence[str]) -> int:
+        """Return how many bytes of snapshots these servers have received. Repeated bytes count once."""
+        return sum(count for (server_id, _), count in self.received.items() if server_id in server_ids)
+
+    def require(self, holds: bool, what: str, *facts: object) -> None:
+        """
+        End the run if a check fails. These checks assume one history, so they are off after a rollback.
+
+        :raises InvariantBroken: `holds` is false. The run ends even if a server catches this.
+        """
+        if not holds and not self.histories.is_forked:
+            with self._judging():
+                broken(what, *facts)
+
+    def note_snapshot(self, meta: SnapshotMeta) -> bool:
+        """
+        Record a snapshot. Return False if another server has a different one at this index.
+
+        Some servers don't name the state machine in theirs.
+        """
+        meta = replace(meta, machine="")
+        return self._metas.setdefault((meta.cluster_id, meta.last_index), meta) == meta
+
+    def is_image(self, last_index: int, chunks: Sequence[bytes]) -> bool:
+        """Return whether a snapshot is what a `Witness` writes after applying all commands up to `last_index`."""
+        position, digest, *state = chunks
+        expected = max((at for at in self._steps if at[0] <= last_index), default=START)
+        is_same = decoded(position) == expected and self.digests.get(expected, b"") == digest
+        return is_same and self.is_replayed(expected, state)
+
+    def is_replayed(self, position: Position, chunks: Sequence[bytes]) -> bool:
+        """Return whether a new machine has this state after all steps up to `position`."""
+        if position not in self._replays:
+            self._replays[position] = self._replay(position)
+        return self._replays[position] == _digest(chunks)
+
+    def _replay(self, position: Position) -> bytes:
+        """Return the state's digest. This continues from the last replay if possible."""
+        if self._replaying is None or self._replayed > position:
+            self._replaying, self._replayed = self._new_machine(), START
+        is_timed = ITimedStateMachine.providedBy(self._replaying)
+        for at in sorted(at for at in self._steps if self._replayed < at <= position):
+            time_ms, what = self._steps[at]
+            if isinstance(what, bytes):
+                self._replaying.apply(at[0], [what], time_ms)
+            elif is_timed:
+                self._replaying.advance(at[0], time_ms, what)
+        self._replayed = position
+        return _digest(self._replaying.snapshot())
+
+
+def decoded(position: bytes) -> Position:
+    """Return a position that was written into a snapshot as two numbers."""
+    index, part = map(int, position.split())
+    return index, part
+
+
+def _digest(chunks: Sequence[bytes]) -> bytes:
+    return hashlib.blake2b(b"".join(b"%d %b" % (len(chunk), chunk) for chunk in chunks), digest_size=16).digest()
+
+
+@implementer(IStateMachine, ISnapshotImage, ITimedStateMachine)
+class Witness:
+    """
+    Sits between the node and the state machine, and checks all commands, times and states.
+
+    Its snapshots also contain the position and digest, so that a restored one continues from there. It provides
+    `IPreparedRestore` if the machine does.
+
+    :ivar snapshot_way: see `ISnapshotImage`.
+    :ivar position: the last step.
+    :ivar history: a digest of all steps up to there.
+    """
+
+    digest_method = "simulated"
+
+    def __init__(
+        self,
+        server: Server,
+        record: Record,
+        judging: Callable[[], AbstractContextManager[None]],
+        snapshot_way: SnapshotWay,
+    ) -> None:
+        self.snapshot_way = snapshot_way
+        self._server = server
+        self.position = START
+        self._machine = server.machine
+        self._is_timed = ITimedStateMachine.providedBy(server.machine)
+        self._judging = judging
+        self._server_id = server.server_id
+        self._record = record
+        self.history = b""
+        if IPreparedRestore.providedBy(server.machine):
+            alsoProvides(self, IPreparedRestore)
+
+    def __conform__(self, interface: object) -> object:
+        """Let the node ask the machine itself for its versions."""
+        if interface is IComparedMachine:
+            return self if self._record.compares else None
+        return IVersionedMachine(self._machine, None) if interface is IVersionedMachine else None
+
+    def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
+        for index, command in enumerate(commands, first_index):
+            self._note((index, 1), time_ms, command)
+        self._server.be_busy(self._server.apply_seconds)
+        with self._judging():
+            results: Sequence[object] = self._machine.apply(first_index, commands, time_ms)
+        return results
+
+    def _note(self, position: Position, time_ms: int, what: bytes | int) -> None:
+        text = what if isinstance(what, bytes) else b"%d" % what
+        step = b"%d %d %d %d " % (*position, time_ms, len(text)) + text
+        before, self.history = self.history, hashlib.blake2b(self.history + step, digest_size=16).digest()
+        with self._judging():
+            self._record.histories.note_step(self._server_id, step, isinstance(what, bytes), before, self.history)
+        is_same = self._record.note(position, time_ms, what, self.history)
+        self._record.require(position > self.position, "applied twice", self._server_id, position, self.position)
+        self._record.require(is_same, "State Machine Safety", self._server_id, position, what)
+        self.position = position
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        """See `ITimedStateMachine`."""
+        return self._machine.next_timer_ms if self._is_timed else None
+
+    def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
+        """See `ITimedStateMachine`."""
+        self._note((index, 0), time_ms, elapsed_ms)
+        if self._is_timed:
+            with self._judging():
+                self._machine.advance(index, time_ms, elapsed_ms)
+
+    def query(self, request: bytes) -> object:
+        with self._judging():
+            return self._machine.query(request)
+
+    def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """See `IComparedMachine`. A machine without that interface is compared by its snapshot."""
+        if self.snapshot_way is SnapshotWay.FORK:
+            progress(1 << 30)
+        own: Any = IComparedMachine(self._machine, None)
+        parts = {**own.digest(progress)} if own is not None else {"snapshot": _digest(self._machine.snapshot())}
+        return parts | {"skew": (self._record.skews or {}).get(self._server_id, b"")}
+
+    def snapshot(self) -> Sequence[bytes]:
+        is_small = self.snapshot_way is SnapshotWay.INLINE
+        self._record.require(is_small, "a machine made its whole snapshot in one step", self._server_id)
+        return self._state()
+
+    def _state(self) -> list[bytes]:
+        with self._judging():
+            chunks: Sequence[bytes] = self._machine.snapshot()
+            self._check_state(chunks)
+        return [b"%d %d" % self.position, self.history, *chunks]
+
+    def image(self) -> Iterator[bytes]:
+        """Take the snapshot now, so that later changes don't show. Each chunk takes simulated time when it is read."""
+        chunks, slices = self._state(), self.slices()
+
+        def in_time() -> Iterator[bytes]:
+            for chunk in chunks:
+                slices.spend()
+                yield chunk
+
+        return in_time()
+
+    def slices(self) -> Slices:
+        """Return a new time account, for one snapshot that is taken or restored."""
+        return Slices(self._server, self._record)
+
+    def restore(self, chunks: Sequence[bytes]) -> None:
+        position, digest, *state = chunks
+        self.restored(position, digest, lambda: self._machine.restore(state))
+
+    def restoring(self) -> _Restoring:
+        """See `IPreparedRestore`. Only for machines that provide it."""
+        return _Restoring(self, self._machine.restoring())
+
+    def restored(self, encoded: bytes, digest: bytes, restore: Callable[[], None]) -> None:
+        """Check a snapshot, and call `restore` to load it into the machine."""
+        position = decoded(encoded)
+        with self._judging():
+            node = self._server.node
+            is_rebuilt = node is not None and node.replicas.rebuild_index > 0
+            if node is not None and self._record.skews:
+                received = [each.meta.last_index for at, each in self._record.received if at == self._server_id]
+                if node.snapshots.status().index in received:
+                    self._record.skews.pop(self._server_id, None)
+            is_newer = position >= self.position or is_rebuilt
+            require(is_newer, "restored from an older snapshot", self._server_id, position, self.position)
+            self._record.histories.note_restore(self._server_id, self.history, digest)
+            self.position, self.history = position, digest
+            is_same = self._record.digests.get(position, b"") == digest
+            self._record.require(is_same, "State Machine Safety: a snapshot", self._server_id, position)
+            restore()
+            self._check_state(self._machine.snapshot())
+
+    def _check_state(self, chunks: Sequence[bytes]) -> None:
+        is_same = self._record.note_state(self.position, chunks)
+        what = "a snapshot and the log after it differ from the whole log"
+        self._record.require(is_same, what, self._server_id, self.position)
+
+    def check(self) -> None:
+        """Check that the machine has the same state as a new one that applied the whole log."""
+        with self._judging():
+            chunks = self._machine.snapshot()
+            is_replayed = self._record.is_replayed(self.position, chunks)
+            require(is_replayed, "the state differs from a replay of the log", self._server_id, self.position)
+
+
+class Slices:
+    """Checks that a server doesn't work on a snapshot for longer than a slice and one chunk without a break. S12."""
+
+    def __init__(self, server: Server, record: Record) -> None:
+        assert server.clock is not None, server.server_id
+        self._server = server
+        self._clock = server.clock
+        self._record = record
+        self._turn: float | None = None
+        self._busy_s = 0.0
+
+    def spend(self) -> None:
+        """Count the time for one chunk."""
+        server, turn = self._server, self._clock.turn
+        if turn != self._turn:
+            if self._turn is not None and server.chunk_seconds:
+                self._record.rows.add("S12")
+            self._turn, self._busy_s = turn, 0.0
+        is_bounded = self._busy_s <= SLICE_S + 1e-6
+        self._record.require(is_bounded, "a snapshot blocked a server for too long", server.server_id, self._busy_s)
+        server.be_busy(server.chunk_seconds)
+        self._busy_s += server.chunk_seconds * self._clock.rate
+
+
+@implementer(IRestoring)
+class _Restoring:
+    """Of a witness, and of its machine, which is given all but the first two chunks."""
+
+    def __init__(self, witness: Witness, restoring: Any) -> None:
+        self._witness = witness
+        self._restoring = restoring
+        self._head: list[bytes] = []
+        self._slices = witness.slices()
+
+    def add(self, chunk: bytes) -> None:
+        self._slices.spend()
+        if len(self._head) < 2:
+            self._head.append(chunk)
+        else:
+            self._restoring.add(chunk)
+
+    def finish(self) -> None:
+        position, digest = self._head
+        self._witness.restored(position, digest, self._restoring.finish)

@@ -1,0 +1,404 @@
+"""
+Compares the replicas of a state machine, and reports the first difference.
+
+A `Chronicle` keeps the result and the snapshot of the first replica that took each step. All other replicas are
+compared with that. A restarted server counts as a new replica, and so do the machines that `replays` makes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import re
+from collections.abc import Callable, Iterator, Sequence
+from itertools import zip_longest
+from typing import Any
+
+import attrs
+from zope.interface import alsoProvides, implementer
+
+from txraft.core.errors import InvariantBroken
+from txraft.interfaces import IComparedMachine, IStateMachine, ITimedStateMachine, IVersionedMachine
+from txraft.testing.checks.machine_truth import START, Position, decoded
+
+SHOWN_BYTES = 200
+"""Longest part of a command, a result or a snapshot that an error message shows."""
+
+SMALL_SNAPSHOT_BYTES = 3 * 1024
+SNAPSHOT_BYTES_PER_INDEX = 512
+"""
+Snapshots that aren't small are only compared at some indexes.
+
+Every replica takes one, and so does every replay. With a state that grows, a run would take quadratic time otherwise.
+"""
+
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+Chunks = tuple[bytes, ...]
+
+
+class MachineBroken(InvariantBroken):
+    """A state machine breaks the rules of `IStateMachine`, or its plugin's `check` failed."""
+
+
+class StateDiverged(MachineBroken):
+    """
+    Two replicas of a state machine differ although they applied the same commands.
+
+    :ivar index: the first log index where a difference was found.
+    :ivar command: the command at that index. Empty if the replicas differ before the first command, or in what they do
+        when time has passed.
+    :ivar replicas: the names of both replicas, such as `s1` or `s2 after restart 1`.
+    """
+
+    def __init__(self, message: str, index: int, command: bytes, replicas: tuple[str, str]) -> None:
+        super().__init__(message)
+        self.index = index
+        self.command = command
+        self.replicas = replicas
+
+
+def show(value: object) -> str:
+    """Return a result as text. Equal results give equal texts: memory addresses are removed, and sets are sorted."""
+    if type(value) in (set, frozenset):
+        return f"{type(value).__name__}({sorted(map(show, value))})"  # type: ignore[call-overload]
+    if type(value) in (list, tuple):
+        return f"{type(value).__name__}({', '.join(map(show, value))})"  # type: ignore[call-overload]
+    if type(value) is dict:
+        return f"{{{', '.join(f'{show(key)}: {show(item)}' for key, item in value.items())}}}"
+    return _ADDRESS.sub("", repr(value))
+
+
+def cut(text: str | bytes) -> str:
+    """Return a shortened text, or the shortened repr of bytes."""
+    shown = text if isinstance(text, str) else repr(text[:SHOWN_BYTES])
+    rest = len(text) - SHOWN_BYTES
+    return shown[: SHOWN_BYTES + 10] + (f"... and {rest} more" if rest > 0 else "")
+
+
+def take_snapshot(machine: IStateMachine) -> Chunks:
+    """
+    Return the machine's snapshot.
+
+    :raises TypeError: it isn't a sequence of bytes.
+    """
+    chunks = machine.snapshot()
+    if not isinstance(chunks, Sequence) or not all(isinstance(chunk, bytes) for chunk in chunks):
+        raise TypeError(f"snapshot() returned {cut(show(chunks))}; it must return a sequence of bytes")
+    return tuple(chunks)
+
+
+def _cut(chunk: bytes | None) -> str:
+    return "nothing" if chunk is None else cut(chunk)
+
+
+def where_they_differ(one: Chunks, other: Chunks) -> tuple[str, str, str]:
+    """Return the first place where two different snapshots differ, and what each has there."""
+    pairs = enumerate(zip_longest(one, other))
+    number, (left, right) = next((number, pair) for number, pair in pairs if pair[0] != pair[1])
+    if left is None or right is None:
+        return f"chunk {number}", _cut(left), _cut(right)
+    shorter = min(len(left), len(right))
+    at = next((at for at in range(shorter) if left[at] != right[at]), shorter)
+    start = max(0, at - 30)
+    before = "..." if start else ""
+    return f"chunk {number}, byte {at}", before + cut(left[start:]), before + cut(right[start:])
+
+
+def require_restored(how: str, name: str, before: Chunks, after: Chunks) -> None:
+    """:raises MachineBroken: a replica has restored a snapshot, and its own next one is different."""
+    if before != after:
+        place, wanted, got = where_they_differ(before, after)
+        raise MachineBroken(
+            f"{how} did not restore the whole state on {name}: the snapshots before and after first differ at {place}\n"
+            f"  {wanted} before\n  {got} after"
+        )
+
+
+@contextlib.contextmanager
+def randomness_of(process: str) -> Iterator[None]:
+    """
+    Seed the module `random` as if this were another process, and restore it afterwards.
+
+    The seed is the process's name. So replicas draw different numbers, but a repeated run draws the same ones.
+    """
+    before = random.getstate()
+    random.seed(process)
+    try:
+        yield
+    finally:
+        random.setstate(before)
+
+
+def describe(index: int, what: bytes | int) -> str:
+    """Describe a step for an error message: a command, or the elapsed time in ms that a replica was told."""
+    if isinstance(what, int):
+        return f"advance() to {what:,} ms at index {index}"
+    return f"command {cut(what)} at index {index}"
+
+
+@attrs.define
+class Entry:
+    """
+    What the first replica did in a step.
+
+    :ivar what: the command, or the elapsed time in ms.
+    :ivar chunks: the first snapshot that any replica took after this step, or None.
+    """
+
+    what: bytes | int
+    time_ms: int
+    result: str
+    replica: str
+    chunks: Chunks | None = None
+    replica_of_chunks: str = ""
+
+
+@attrs.frozen
+class Question:
+    """A query, and its answer from the state after a step."""
+
+    position: Position
+    request: bytes
+    answer: str
+    replica: str
+
+
+class Chronicle:
+    """
+    All steps with their results, and all queries with their answers.
+
+    :param splits: whether each replica gets the commands in different batches. Otherwise it gets them one at a time.
+    """
+
+    def __init__(self, splits: bool) -> None:
+        self.splits = splits
+        self.entries: dict[Position, Entry] = {}
+        self.questions: list[Question] = []
+        self._stride = 1
+        self._is_due: dict[int, bool] = {}
+
+    def note_result(self, replica: str, position: Position, what: bytes | int, time_ms: int, result: str) -> None:
+        """:raises StateDiverged: another replica returned a different result."""
+        entry = self.entries.setdefault(position, Entry(what, time_ms, result, replica))
+        if entry.result != result:
+            self.fail("result", position, replica, result)
+
+    def wants_snapshot(self, index: int) -> bool:
+        """Return whether snapshots are compared at this index. This is the same for all replicas."""
+        return self._is_due.setdefault(index, index % self._stride == 0)
+
+    def note_snapshot(self, replica: str, position: Position, chunks: Chunks) -> None:
+        """:raises StateDiverged: another replica has a different snapshot."""
+        entry = self.entries[position]
+        if entry.chunks is None:
+            entry.chunks, entry.replica_of_chunks = chunks, replica
+            self._stride = 1 + max(0, sum(map(len, chunks)) - SMALL_SNAPSHOT_BYTES) // SNAPSHOT_BYTES_PER_INDEX
+        elif entry.chunks != chunks:
+            self.fail_state(position, replica, chunks)
+
+    def fail(self, what: str, position: Position, replica: str, found: str) -> None:
+        """
+        Report a difference from the first replica in this step.
+
+        :raises StateDiverged: always.
+        """
+        entry = self.entries[position]
+        raise StateDiverged(
+            f"two replicas differ in a {what}: {describe(position[0], entry.what)} gave\n"
+            f"  {cut(entry.result)} on {entry.replica}\n  {cut(found)} on {replica}{self._hint}",
+            position[0],
+            _command(entry),
+            (entry.replica, replica),
+        )
+
+    @property
+    def _hint(self) -> str:
+        return (
+            "\n  (each replica got the commands in other batches, which must not change the results)"
+            if self.splits
+            else ""
+        )
+
+    def fail_state(self, position: Position, replica: str, chunks: Chunks) -> None:
+        """
+        Report that the snapshots after this step differ.
+
+        :raises StateDiverged: always.
+        """
+        entry = self.entries[position]
+        assert entry.chunks is not None
+        place, expected, found = where_they_differ(entry.chunks, chunks)
+        raise StateDiverged(
+            f"two replicas differ in their state: after {describe(position[0], entry.what)} their snapshots first "
+            f"differ at {place}\n  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}{self._hint}",
+            position[0],
+            _command(entry),
+            (entry.replica_of_chunks, replica),
+        )
+
+    def fail_answer(self, question: Question, replica: str, found: str) -> None:
+        """
+        Report that a replica gave a different answer to the same query in the same state.
+
+        :raises StateDiverged: always.
+        """
+        entry, index = self.entries.get(question.position), question.position[0]
+        after = f"after {describe(index, entry.what)}" if entry else "before the first command"
+        raise StateDiverged(
+            f"two replicas differ in an answer: query {cut(question.request)} {after} gave\n"
+            f"  {cut(question.answer)} on {question.replica}\n  {cut(found)} on {replica}",
+            index,
+            _command(entry),
+            (question.replica, replica),
+        )
+
+
+def _command(entry: Entry | None) -> bytes:
+    return entry.what if entry and isinstance(entry.what, bytes) else b""
+
+
+@attrs.frozen
+class Answered:
+    """The result of a command or query, and the log index of the state that gave it."""
+
+    index: int
+    value: object
+
+
+@implementer(IStateMachine)
+class Replica:
+    """
+    Wraps the user's machine in one server process, and records all results in the chronicle, which compares them.
+
+    It provides `ITimedStateMachine` if the machine does.
+
+    :ivar position: the last step.
+    """
+
+    def __init__(
+        self,
+        make: Callable[[], Any],
+        check: Callable[[Any], object],
+        chronicle: Chronicle,
+        name: str,
+        seed: int,
+    ) -> None:
+        """
+        :param make: returns a new machine.
+        :param check: the plugin's `check`. It raises an error if the machine's invariant is broken.
+        :param name: the replica's name in error messages.
+        :param seed: the run's seed.
+        """
+        self.position = START
+        self._name = name
+        self._check = check
+        self._chronicle = chronicle
+        self._process = f"{seed} {name}"
+        self._splitting = random.Random(self._process) if chronicle.splits else None
+        with randomness_of(self._process):
+            self.machine = make()
+        if ITimedStateMachine.providedBy(self.machine):
+            alsoProvides(self, ITimedStateMachine)
+
+    def __conform__(self, interface: object) -> object:
+        """Let the node ask the machine itself for its versions and its digest."""
+        if interface is IComparedMachine:
+            return IComparedMachine(self.machine, None)
+        return IVersionedMachine(self.machine, None) if interface is IVersionedMachine else None
+
+    def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[Answered]:
+        """:raises MachineBroken: the machine broke a rule, or differs from another replica."""
+        answers: list[Answered] = []
+        start = 0
+        for stop in range(1, len(commands) + 1):
+            if stop == len(commands) or self._splitting is None or self._splitting.random() < 0.5:
+                answers += self._apply_batch(first_index + start, list(commands[start:stop]), time_ms)
+                start = stop
+        return answers
+
+    def _apply_batch(self, first_index: int, commands: list[bytes], time_ms: int) -> list[Answered]:
+        self.position = last_index, _ = first_index + len(commands) - 1, 1
+        done = describe(last_index, commands[-1])
+        if len(commands) > 1:
+            done = f"commands at index {first_index} to {last_index}, the last of them {cut(commands[-1])},"
+        done += f" on {self._name}"
+        with self._step(done):
+            with self._blame("apply() raised", done):
+                results = self.machine.apply(first_index, list(commands), time_ms)
+            if not isinstance(results, Sequence) or len(results) != len(commands):
+                found = f"{cut(show(results))} for {len(commands)} commands"
+                raise MachineBroken(f"apply() must return one result for each command; it returned {found}, {done}")
+            for at, (command, result) in enumerate(zip(commands, results, strict=True), first_index):
+                self._chronicle.note_result(self._name, (at, 1), command, time_ms, show(result))
+        return [Answered(at, result) for at, result in enumerate(results, first_index)]
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        """See `ITimedStateMachine`."""
+        due_ms: int | None = self.machine.next_timer_ms
+        return due_ms
+
+    def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
+        """:raises MachineBroken: as for `apply`."""
+        self.position = index, 0
+        done = f"{describe(index, elapsed_ms)} on {self._name}"
+        with self._step(done):
+            with self._blame("advance() raised", done):
+                self.machine.advance(index, time_ms, elapsed_ms)
+            self._chronicle.note_result(self._name, self.position, elapsed_ms, time_ms, "")
+
+    @contextlib.contextmanager
+    def _step(self, done: str) -> Iterator[None]:
+        """Take the step to `position` in this block. Then compare the state, and check the invariant."""
+        with randomness_of(f"{self._process} {self.position}"):
+            yield
+            if self._chronicle.wants_snapshot(self.position[0]):
+                with self._blame("snapshot() raised", done):
+                    chunks = take_snapshot(self.machine)
+                self._chronicle.note_snapshot(self._name, self.position, chunks)
+            with self._blame("check() raised", done):
+                self._check(self.machine)
+
+    @contextlib.contextmanager
+    def _blame(self, what: str, done: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            found = f"{type(error).__name__}: {cut(str(error))}"
+            raise MachineBroken(f"{what}: {found}\n  {done}") from error
+
+    def query(self, request: bytes) -> Answered:
+        """
+        Answer a query. If the machine raises an exception, that is the answer.
+
+        :raises MachineBroken: the query changed the state.
+        """
+        index = self.position[0]
+        with randomness_of(f"{self._process} {self.position}"):
+            chunks = self._chronicle.entries[self.position].chunks if index else take_snapshot(self.machine)
+            value = ask(self.machine, request)
+            if chunks is not None and take_snapshot(self.machine) != chunks:
+                place, before, after = where_they_differ(chunks, take_snapshot(self.machine))
+                raise MachineBroken(
+                    f"a query changed the state: query {cut(request)} after index {index} on {self._name}, "
+                    f"at {place}\n  {before} before\n  {after} after"
+                )
+        self._chronicle.questions.append(Question(self.position, request, show(value), self._name))
+        return Answered(index, value)
+
+    def snapshot(self) -> Sequence[bytes]:
+        return [b"%d %d" % self.position, *take_snapshot(self.machine)]
+
+    def restore(self, chunks: Sequence[bytes]) -> None:
+        self.position = decoded(chunks[0])
+        self.machine.restore(chunks[1:])
+        require_restored("restore()", self._name, tuple(chunks[1:]), take_snapshot(self.machine))
+
+
+def ask(machine: Any, request: bytes) -> object:
+    """Return the answer to a query, or the exception that it raised."""
+    try:
+        return machine.query(request)
+    except Exception as error:
+        return error

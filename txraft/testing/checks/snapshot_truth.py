@@ -1,0 +1,190 @@
+"""Checks a server's snapshots by reading its disk directly, independently of the server."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from txraft.core.snapshot import SnapshotMeta
+from txraft.interfaces import (
+    IPartialSnapshot,
+    ISnapshotArchive,
+    ISnapshotReader,
+    ISnapshotStore,
+    ISnapshotWriter,
+    Snapshot,
+)
+from txraft.storage.snapshot_file import BadSnapshot, Decoder
+from txraft.testing.checks.machine_truth import Record
+from txraft.testing.checks.partial_truth import Receptions
+from txraft.testing.checks.session_truth import require_table
+from txraft.testing.world.disk import FakeDisk
+
+DIRECTORY = "/data/snapshots"
+KEEP = 2
+_NAME = re.compile(DIRECTORY + r"/(\d{20})-(\d{20})\.snapshot")
+
+
+def _path(meta: SnapshotMeta) -> str:
+    return f"{DIRECTORY}/{meta.last_index:020d}-{meta.last_term:020d}.snapshot"
+
+
+def _decode(data: bytes) -> tuple[Snapshot, list[bytes], list[bytes]]:
+    """
+    Decode a snapshot file. Return its description, the session table's chunks, and the state machine's chunks.
+
+    :raises BadSnapshot: the file is damaged or incomplete.
+    """
+    decoder = Decoder()
+    chunks = decoder.feed(data)
+    trailer = decoder.finish(len(data))
+    assert decoder.meta is not None
+    return Snapshot(decoder.meta, len(data), trailer.digest), [*decoder.sessions], chunks
+
+
+@implementer(ISnapshotStore, ISnapshotArchive)
+class TrueSnapshots:
+    """
+    Wraps a snapshot store, and checks that its snapshots are durable, complete, and match the log.
+
+    :param configurations: the encoded memberships in this server's log, by index.
+    """
+
+    def __init__(
+        self, store: ISnapshotStore, server_id: str, disk: FakeDisk, record: Record, configurations: Mapping[int, bytes]
+    ) -> None:
+        self._store = store
+        self._server_id = server_id
+        self._disk = disk
+        self._record = record
+        self._configurations = configurations
+        self._checked: set[Snapshot] = set()
+        self._found: Sequence[Snapshot] | None = None
+        """The last result of `kept` that passed the checks."""
+        self._received: set[SnapshotMeta] = set()
+        self._failed = disk.failed["unlink"] + disk.failed["readdir"]
+        self._receptions = Receptions(server_id, disk, record, DIRECTORY)
+
+    @property
+    def problem(self) -> str:
+        problem: str = self._store.problem
+        return problem
+
+    # -- checks
+
+    def _require(self, holds: bool, what: str, *facts: object) -> None:
+        self._record.require(holds, what, self._server_id, *facts)
+
+    def _names(self, ending: str) -> list[str]:
+        names = self._disk.file_names(DIRECTORY + "/")
+        return [name for name in names if name.endswith(ending) and name.rpartition("/")[0] == DIRECTORY]
+
+    def opening(self) -> None:
+        """Note leftovers of the previous process, before the store opens."""
+        if self._names(".tmp"):
+            self._record.rows.add("S14")
+
+    def opened(self, newest: Snapshot | None) -> None:
+        """
+        Check the disk after the store has opened.
+
+        :raises InvariantBroken: `newest` isn't the newest complete snapshot, or useless files are left.
+        """
+        whole = []
+        for path in filter(_NAME.fullmatch, self._names(".snapshot")):
+            try:
+                snapshot, *_ = _decode(self._disk.read_file(path))
+            except BadSnapshot:
+                continue
+            if _path(snapshot.meta) == path:
+                whole.append(snapshot)
+        expected = max(whole, key=lambda each: each.meta.last_index, default=None)
+        self._require(newest == expected, "a start did not find the newest complete snapshot", newest, expected)
+        self._require(not self._names(".tmp"), "a partly written snapshot was not removed", self._names(".tmp"))
+        newest_path = _path(newest.meta) if newest is not None else ""
+        useless = [path for path in self._names(".part") if path <= newest_path]
+        self._require(not useless, "part of an older snapshot was not removed", useless)
+        if self.problem:
+            self._record.rows.add("S11")
+        # Older snapshots were checked before the crash. The disk may have damaged them since.
+        self._checked.update(self._store.kept())
+
+    def kept(self) -> Sequence[Snapshot]:
+        kept: Sequence[Snapshot] = self._store.kept()
+        # The node calls this often, and mostly gets the same tuple. Comparing identity is faster than hashing.
+        if kept is self._found or self._disk.has_halted:
+            return kept
+        if not self._checked.issuperset(kept):
+            for snapshot in kept:
+                if snapshot not in self._checked:
+                    self._check(snapshot)
+            self._checked = set(kept)
+            # All other snapshot files must be gone, above all damaged ones.
+            paths = sorted(_path(snapshot.meta) for snapshot in kept)
+            self._require(len(kept) <= KEEP, "too many snapshots", paths)
+            found, failed = self._names(".snapshot"), self._disk.failed["unlink"] + self._disk.failed["readdir"]
+            # Files that couldn't be removed are removed after the next snapshot.
+            is_right = found == paths or (failed > self._failed and {*paths} < {*found})
+            self._require(is_right, "the store's list of snapshots differs from the disk", paths, found)
+            self._failed = failed
+        self._found = kept
+        return kept
+
+    def _check(self, snapshot: Snapshot) -> None:
+        data = self._disk.read_durable(_path(snapshot.meta))
+        self._require(data is not None, "a snapshot counts although its file name is not durable", snapshot)
+        try:
+            found, sessions, chunks = _decode(data or b"")
+        except BadSnapshot as error:
+            self._require(False, "a snapshot counts although it is damaged or not durable", snapshot, error)
+        self._require(found == snapshot, "a snapshot's file contains another snapshot", snapshot, found)
+        meta = snapshot.meta
+        if meta not in self._received and self._record.applied_index > meta.last_index:
+            self._record.rows.add("S08")
+        self._require(self._record.note_snapshot(meta), "two snapshots differ at the same index", meta)
+        self._require(
+            self._record.is_image(meta.last_index, chunks), "a snapshot differs from a replay of the log", meta
+        )
+        if sessions or self._record.tables:
+            require_table(self._record, meta.last_index, sessions, self._server_id)
+
+    # -- ISnapshotStore
+
+    def begin(self, meta: SnapshotMeta) -> ISnapshotWriter:
+        is_removed = not any(self._disk.failed[call] for call in ("unlink", "readdir"))
+        left = self._names(".tmp") if is_removed else []
+        self._require(not left, "files of a failed snapshot were not removed", left)
+        # Not later: a leader's snapshot may replace the log before this one is complete.
+        index = max((at for at in self._configurations if at <= meta.last_index), default=0)
+        is_right = meta.membership_index == index and meta.membership == self._configurations.get(index)
+        self._require(is_right, "a snapshot's membership differs from the log's", meta, index)
+        writer: ISnapshotWriter = self._store.begin(meta)
+        return writer
+
+    def open(self, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
+        opened: Deferred[ISnapshotReader] = self._store.open(snapshot)
+        return opened
+
+    def check(self, snapshot: Snapshot) -> Deferred[bool]:
+        checked: Deferred[bool] = self._store.check(snapshot)
+        return checked
+
+    def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
+        aside: Deferred[ISnapshotStore] = ISnapshotArchive(self._store).set_aside(name, index)
+        return aside
+
+    def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
+        def received(partial: IPartialSnapshot) -> IPartialSnapshot:
+            parts = self._names(".part")
+            self._require(len(parts) <= 1, "a disk has parts of several snapshots", parts)
+            return partial
+
+        prefix = f"{DIRECTORY}/{offer.meta.last_index:020d}-"
+        if any(not path.startswith(prefix) for path in self._names(".part")):
+            self._record.rows.add("S06")
+        self._received.add(offer.meta)
+        done: Deferred[IPartialSnapshot] = self._store.receive(offer)
+        return self._receptions.watch(done.addCallback(received), offer)

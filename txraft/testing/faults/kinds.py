@@ -1,0 +1,410 @@
+"""The faults of a simulated run. Each method `do_…` is one kind of fault in a schedule."""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections import Counter
+from collections.abc import Callable
+
+from twisted.internet.interfaces import IDelayedCall
+
+from txraft.errors import OutdatedData, StorageError, TxraftError
+from txraft.testing.checks.invariants import require
+from txraft.testing.faults.damage import Damage
+from txraft.testing.faults.forgeries import forge
+from txraft.testing.faults.schedule import DISKS, NETWORKS, ROLES, Action
+from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.disk import Halted
+
+
+class Faults:
+    """
+    Applies a schedule's faults to a cluster. A fault that makes no sense now, such as a second crash, does nothing.
+
+    :ivar counts: number of faults that had an effect, by kind.
+    :ivar have_ended: whether `end` was called.
+    """
+
+    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
+        self.counts: Counter[str] = Counter()
+        self.have_ended = False
+        self._cluster = cluster
+        self._servers = cluster.servers
+        self._rng = rng
+        self._ends: list[IDelayedCall] = []
+        self._damage = Damage(cluster, rng)
+
+    def carry_out(self, action: Action) -> None:
+        """
+        Apply one fault of a schedule.
+
+        :raises ValueError: there is no such fault.
+        """
+        do = getattr(self, "do_" + action.kind.replace("-", "_"), None)
+        if do is None:
+            raise ValueError(f"unknown action in a schedule: {action}")
+        do(*(self._resolve(word) if word in ROLES else word for word in action.words))
+
+    def _resolve(self, role: str) -> str:
+        """Return the id of a server with this role, `leader` or `follower`, or of any server if there is none now."""
+        leader = self._cluster.leader()
+        leader_id = leader.settings.server_id if leader is not None else ""
+        ids = [server_id for server_id in self._cluster.ids if (server_id == leader_id) == (role == "leader")]
+        return self._rng.choice(ids or self._cluster.ids)
+
+    def _after(self, milliseconds: str, do: Callable[..., None], *args: object) -> None:
+        """Call `do` after this time, to end a fault. `end` cancels it."""
+        self._ends.append(self._cluster.clock.callLater(int(milliseconds) / 1000, do, *args))
+
+    def restart_failed(self) -> None:
+        """Restart all servers that stopped because their disk failed, as a supervisor does."""
+        for server_id, server in sorted(self._servers.items()):
+            if server.node is None or server.writer is None:
+                continue
+            is_stopped = server.node.failure is not None
+            if server.writer.has_failed:
+                require(is_stopped, "a server kept running after its disk had failed", server_id)
+            if is_stopped:
+                require(
+                    isinstance(server.node.failure, StorageError) and not isinstance(server.node.failure, OutdatedData),
+                    "a server stopped although its disk had not failed",
+                    server.node.failure,
+                )
+                self._damage.end()
+                if self._servers[server_id].node is server.node:
+                    self._cluster.crash(server_id, keep="all")
+                    self._start(server_id)
+
+    def _start(self, server_id: str) -> None:
+        """Start a server. If its disk is too full for that, it stays stopped."""
+        self.counts["start on a full disk"] += self._servers[server_id].disk.is_full
+        try:
+            self._cluster.start(server_id)
+        except StorageError:
+            if not self._servers[server_id].disk.is_full:
+                raise
+            self.counts["no start on a full disk"] += 1
+
+    def end(self) -> None:
+        """
+        Stop causing faults: give all servers their own disks back, and let all disks work.
+
+        Faults that are still in effect, such as cut links, stay: they don't end by themselves any more.
+        """
+        self._damage.end()
+        for server in self._servers.values():
+            server.disk.work()
+        self._cluster.watch_roles(None)
+        self.have_ended = True
+        for call in self._ends:
+            if call.active():
+                call.cancel()
+
+    def upgrade(self) -> None:
+        """Install this release on all servers that have an earlier one, and restart those that run."""
+        for server_id, server in sorted(self._servers.items()):
+            was_old, server.is_old = server.is_old, False
+            if was_old and server.node is not None:
+                self.do_crash(server_id, "all")
+                self._start(server_id)
+
+    def end_damage(self) -> None:
+        """Give all servers their own disks back."""
+        self._damage.end()
+
+    def do_crash(self, server_id: str, keep: str) -> None:
+        self._damage.end()
+        if self._servers[server_id].node is not None:
+            self.counts["crash"] += 1
+            self._cluster.crash(server_id, keep)
+
+    def do_crash_all(self, keep: str) -> None:
+        for server_id in self._cluster.ids:
+            self.do_crash(server_id, keep)
+
+    def do_start(self, server_id: str) -> None:
+        self._damage.end()
+        if self._servers[server_id].node is None:
+            self._start(server_id)
+
+    def start_later(self, server_id: str, milliseconds: int) -> None:
+        """Start a server that only answers handshakes. So entry 1 names it, but it stays empty for this long."""
+        self.counts["late founder"] += 1
+        self._cluster.start(server_id)
+        self._cluster.pause(server_id)
+        self._after(str(milliseconds), self.do_bounce, server_id, "none", "1")
+
+    def do_bounce(self, server_id: str, keep: str, milliseconds: str) -> None:
+        """Crash a server, and restart it after this many milliseconds."""
+        self.do_crash(server_id, keep)
+        self._after(milliseconds, self.do_start, server_id)
+
+    def do_halt(self, server_id: str, keep: str, number: str) -> None:
+        """Crash a server in the middle of its disk work: in its next system call if `number` is 1."""
+        self._halt(server_id, keep, int(number))
+
+    def _halt(self, server_id: str, keep: str, number: int, under: str = "") -> None:
+        server = self._servers[server_id]
+        node = server.node
+
+        def lose_power() -> None:
+            if server.node is node:
+                self.counts["halt"] += 1
+                self._cluster.crash(server_id, keep)
+                self.do_start(server_id)
+
+        if node is not None and server.own_disk is None:
+            # Crash later, because the failing call is still on the stack.
+            server.disk.halt_at(number, lambda: self._after("0", lose_power), under)
+
+    def do_stumble(self, server_id: str, keep: str, number: str) -> None:
+        """Crash a server, crash it again during its restart, and start it. See `stumble`."""
+        self.do_crash(server_id, keep)
+        self.stumble(server_id, keep, int(number))
+
+    def stumble(self, server_id: str, keep: str, number: int) -> None:
+        """Start a stopped server, but let the first attempt crash in its system call with this number."""
+        disk = self._servers[server_id].disk
+        disk.halt_at(number)
+        try:
+            self._start(server_id)
+        except Halted:
+            self.counts["halt in a start"] += 1
+            disk.crash(keep)
+            self._start(server_id)
+        else:
+            disk.halt_at(None)
+
+    def do_fill_disk(self, server_id: str, milliseconds: str) -> None:
+        """Fill a server's disk for this many milliseconds. A restart doesn't free any space."""
+        self.counts["disk full"] += 1
+        disk = self._servers[server_id].disk
+        disk.fill()
+        self._after(milliseconds, disk.fill, False)
+
+    def do_isolate(self, server_id: str) -> None:
+        self.counts["partition"] += 1
+        self._cluster.network.partition([server_id], [other for other in self._cluster.ids if other != server_id])
+
+    def do_blip(self, server_id: str, direction: str, milliseconds: str) -> None:
+        """Cut a server's links for a short time: to it (`in`), from it (`out`), or `both`."""
+        self.counts["blip"] += 1
+        network = self._cluster.network
+        others = [other for other in self._cluster.ids if other != server_id]
+        links = [(server_id, other) for other in others if direction != "in"]
+        links += [(other, server_id) for other in others if direction != "out"]
+        for link in [link for link in links if not network.is_cut(*link)]:
+            network.cut(*link)
+            self._after(milliseconds, network.mend, *link)
+
+    def do_usurp(self, milliseconds: str) -> None:
+        """
+        Cut the links from the leader, and stall its disk.
+
+        It still hears the next leader, which replaces entries that the old leader is writing.
+        """
+        leader = self._cluster.leader()
+        if leader is not None:
+            self.counts["usurp"] += 1
+            self.do_disk(leader.settings.server_id, "stalled")
+            self.do_blip(leader.settings.server_id, "out", milliseconds)
+
+    def do_oversleep(self, server_id: str, milliseconds: str) -> None:
+        """Pause a server, and keep it disconnected for the same time after it resumes."""
+        self.counts["oversleep"] += 1
+        self.do_blip(server_id, "both", str(2 * int(milliseconds)))
+        self.do_hiccup(server_id, milliseconds)
+
+    def do_ambush(self, role: str, how: str, milliseconds: str, number: str) -> None:
+        """
+        Hit the next `number` servers at the moment when their role changes, before they can tell others.
+
+        This gives successions of leaders as in the Raft paper's Figure 8, which faults at random times rarely cause. It
+        also gives changes whose last entry is only on a server that the change removes.
+
+        :param role: `new-leader`, `new-candidate` or `new-pre-candidate`, or `new-membership` for a leader that just
+            got a new membership.
+        :param how: see `_strike`.
+        """
+        left = int(number)
+
+        def strike(server_id: str, name: str) -> None:
+            nonlocal left
+            if "new-" + name == role and left:
+                left -= 1
+                self.counts[f"ambush {how}"] += 1
+                self._strike(how, server_id, milliseconds)
+
+        self._cluster.watch_roles(strike)
+
+    def _strike(self, how: str, server_id: str, milliseconds: str) -> None:
+        match how:
+            case "cut":
+                self.do_blip(server_id, "both", milliseconds)
+            case "mute":
+                self.do_blip(server_id, "out", milliseconds)
+            case "sleep":
+                self.do_hiccup(server_id, milliseconds)
+            case "stall":
+                self.do_disk(server_id, "stalled")
+                self._after(milliseconds, self.do_disk, server_id, "fast")
+            case "kill":
+                self.do_bounce(server_id, "none", milliseconds)
+            case "crown":
+                self._after("0", self._crown, server_id)
+            case _:
+                raise ValueError(f"unknown ambush in a schedule: {how}")
+
+    def _crown(self, server_id: str) -> None:
+        """Reconnect a server to its leader, and let the leader transfer the leadership to it at once."""
+        leader = self._cluster.leader()
+        if leader is not None and not self._cluster.is_paused(leader.settings.server_id):
+            self._cluster.network.mend(leader.settings.server_id, server_id)
+            leader.transfer_leadership(server_id).addErrback(lambda _: None)
+
+    def do_bridge(self, server_id: str) -> None:
+        """Split the cluster into two halves that are connected only through one server."""
+        self.counts["bridge"] += 1
+        others = [other for other in self._cluster.ids if other != server_id]
+        self._cluster.network.partition(others[: len(others) // 2], others[len(others) // 2 :])
+
+    def do_ring(self, server_id: str) -> None:
+        """Cut all links but one from each server, so that messages can only pass around a ring in one direction."""
+        self.counts["ring"] += 1
+        ids = self._cluster.ids
+        for at, sender in enumerate(ids):
+            for receiver in ids:
+                if receiver not in (sender, ids[(at + 1) % len(ids)]):
+                    self._cluster.network.cut(sender, receiver)
+
+    def do_cut(self, sender: str, receiver: str) -> None:
+        if sender != receiver:
+            self.counts["cut"] += 1
+            self._cluster.network.cut(sender, receiver)
+
+    def do_heal(self) -> None:
+        self._cluster.network.heal()
+
+    def do_forge(self, server_id: str) -> None:
+        """Send a server something that no correct server sends."""
+        self.counts["forged"] += forge(self._cluster, server_id, self._rng)
+
+    def do_reset(self) -> None:
+        self.counts["reset"] += 1
+        self._cluster.network.reset()
+
+    def do_replay(self) -> None:
+        self.counts["replay"] += 1
+        self._cluster.network.replay(20)
+
+    def do_network(self, name: str) -> None:
+        self.counts[f"network {name}"] += 1
+        self._cluster.network.faults = NETWORKS[name]
+
+    def do_disk(self, server_id: str, name: str) -> None:
+        self.counts[f"disk {name}"] += 1
+        longest, rng = DISKS[name], self._rng
+        self._servers[server_id].disk_seconds = lambda: rng.uniform(0, longest)
+
+    def do_fail_disk(self, server_id: str, call: str, error: str) -> None:
+        if self._servers[server_id].node is not None:
+            self.counts[f"disk {error}"] += 1
+            self._servers[server_id].disk.fail(call, error=getattr(errno, error))
+
+    def do_snapshot(self, server_id: str) -> None:
+        """Let a server take a snapshot. It may fail if the disk fails."""
+        server = self._servers[server_id]
+        if server.node is not None and server.own_disk is None and server.clock is not None:
+            node = server.node
+            self.counts["snapshot"] += 1
+            server.clock.when_awake(lambda: node.take_snapshot().addErrback(lambda failure: failure.trap(TxraftError)))
+
+    def do_pause(self, server_id: str) -> None:
+        if self._servers[server_id].node is not None:
+            self.counts["pause"] += 1
+            self._cluster.pause(server_id)
+
+    def do_resume(self, server_id: str) -> None:
+        if self._servers[server_id].node is not None:
+            self._cluster.resume(server_id)
+
+    def do_strand(self, how: str) -> None:
+        """
+        Stop the leader from working, until another fault ends this.
+
+        :param how: `pause` pauses its process. `stall` makes its disk very slow. `cut` also cuts all its links, so that
+            other servers can replace its entries while it is still writing them.
+        """
+        leader = self._cluster.leader()
+        if leader is None:
+            return
+        self.counts[f"strand {how}"] += 1
+        server_id = leader.settings.server_id
+        if how == "pause":
+            self.do_pause(server_id)
+            return
+        self.do_disk(server_id, "stalled")
+        if how == "cut":
+            self.do_isolate(server_id)
+
+    def do_hiccup(self, server_id: str, milliseconds: str) -> None:
+        """Pause a server for this many milliseconds."""
+        self.do_pause(server_id)
+        self._after(milliseconds, self.do_resume, server_id)
+
+    def do_clock(self, server_id: str, rate: str) -> None:
+        self.counts["clock"] += 1
+        self._servers[server_id].clock_rate = float(rate)
+
+    def do_set_clock(self, server_id: str) -> None:
+        """Set a server's time of day forward or back by a day."""
+        self.counts["set clock"] += 1
+        self._servers[server_id].wall_shift_ms += self._rng.choice((-1, 1)) * 86_400_000
+
+    def do_slow_apply(self, server_id: str, milliseconds: str) -> None:
+        self.counts["slow apply"] += 1
+        self._servers[server_id].apply_seconds = int(milliseconds) / 1000
+
+    def do_rot(self, server_id: str) -> None:
+        self._do_damage(self._damage.rot, server_id)
+
+    def do_lose_segment(self, server_id: str) -> None:
+        self._do_damage(self._damage.lose_segment, server_id)
+
+    def do_lose_write(self, server_id: str) -> None:
+        self._do_damage(self._damage.lose_write, server_id)
+
+    def do_wipe(self, server_id: str) -> None:
+        self._do_damage(self._damage.wipe, server_id)
+
+    def renew(self, server_id: str) -> bool:
+        """Give a running server that was removed an empty disk. Return whether that was possible."""
+        self._damage.end()
+        server = self._servers[server_id]
+        if server.node is None or server.disk.is_full:
+            return False
+        self.counts[self._damage.renew(server_id)] += 1
+        return True
+
+    def do_lose_disk(self, server_id: str) -> None:
+        self._do_damage(self._damage.lose_disk, server_id)
+
+    def do_edit_servers(self, where: str, listed: str) -> None:
+        """Write `servers=listed` into the raft.conf of one server, or of `all`. It counts from the next start on."""
+        self.counts["edited servers"] += 1
+        for server_id in self._cluster.ids if where == "all" else (where,):
+            self._servers[server_id].listed = tuple(listed.split(","))
+
+    def do_wrong_cluster(self, server_id: str) -> None:
+        self._do_damage(self._damage.join_wrong_cluster, server_id)
+
+    def do_clone(self, server_id: str, other_id: str) -> None:
+        if server_id != other_id:
+            self._do_damage(self._damage.clone, server_id, other_id)
+
+    def _do_damage(self, damage: Callable[..., str | None], *server_ids: str) -> None:
+        self._damage.end()
+        done = damage(*server_ids)
+        if done is not None:
+            self.counts[done] += 1

@@ -1,0 +1,192 @@
+"""The requests when a user's own state machine is simulated. Its plugin provides commands, queries and an invariant."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import random
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+from zope.interface import Invalid
+from zope.interface.verify import verifyObject
+
+from txraft.config.plugins import find_state_machine, id_of
+from txraft.errors import ConfigError
+from txraft.interfaces import ISimulatedPlugin
+from txraft.node import RaftNode
+from txraft.testing.checks.invariants import require
+from txraft.testing.checks.replays import check_in_other_processes, check_restore
+from txraft.testing.checks.replicas import Answered, Chronicle, MachineBroken, Replica, cut
+from txraft.testing.workloads.workload import Outcomes
+from txraft.typed.calls import decode_outcome, name_of_call
+from txraft.typed.determinism import require_deterministic
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions import UPGRADE
+
+MAX_FAILURES = 100
+"""So many commands that raise an exception are checked in a run. Each costs two snapshots."""
+
+KEEPS_CHANGES = "# keeps changes"
+
+
+def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
+    """
+    Return a state machine's plugin that can be simulated with these options.
+
+    :param machine: as `state_machine=` in raft.conf.
+    :param options: the machine's settings in raft.conf.
+    :raises ConfigError: there is no such plugin, it can't be simulated, or it refuses the options. Or a command of a
+        typed machine reads the clock, random numbers or the environment, or a query changes the state.
+    """
+    plugin = find_state_machine(machine)
+    try:
+        verifyObject(ISimulatedPlugin, plugin)
+    except Invalid as error:
+        why = " ".join(str(error).split())
+        raise ConfigError(f"state_machine: {machine} cannot be simulated, see ISimulatedPlugin: {why}") from error
+    plugin.build(dict(options))
+    if isinstance(plugin, TypedPlugin):
+        require_deterministic(plugin.machine)
+    return plugin
+
+
+class MachineWorkload:
+    """
+    Clients that send the plugin's random commands and queries. A request is `command` or `query`, and a random seed.
+
+    The log has the order of all commands, and a deterministic machine answers each query from a state in that order. So
+    the history is linearizable if all replicas agree, and no request is answered from an older state than one that was
+    answered before the request began.
+    """
+
+    def __init__(self, machine: str, options: Mapping[str, str], seed: int) -> None:
+        """
+        :param machine: see `find_simulated`.
+        :param options: see `find_simulated`.
+        :param seed: decides how batches are split, and at which index a snapshot is restored.
+        """
+        self.outcomes = Outcomes()
+        # Every other run applies commands one at a time, so that an error names the right one.
+        self.chronicle = Chronicle(splits=seed % 2 == 1)
+        self._reference = machine
+        self._options = dict(options)
+        self._plugin = find_simulated(machine, options)
+        self.machine_id = id_of(self._plugin)
+        self._seed = seed
+        self._starts: Counter[str] = Counter()
+        self._proposed: Counter[bytes] = Counter()
+        self._answered_index = 0
+        self._stale: list[tuple[str, str, int, int]] = []
+
+    def machine(self, server_id: str) -> Replica:
+        """See `Workload`."""
+        restarts = self._starts[server_id]
+        self._starts[server_id] += 1
+        name = f"{server_id} after restart {restarts}" if restarts else server_id
+        return Replica(self._build, self._plugin.check, self.chronicle, name, self._seed)
+
+    def _build(self) -> Any:
+        return self._plugin.build(dict(self._options))
+
+    def draw(self, rng: random.Random) -> tuple[str, ...]:
+        return rng.choice(("command", "command", "query")), str(rng.randrange(2**32))
+
+    def probe(self, number: int) -> tuple[str, ...]:
+        return ("command", "query")[number % 2], str(number)
+
+    def request(self, node: RaftNode, *words: str) -> Deferred[bool]:
+        kind, number = words
+        before = self._answered_index
+        outcome = self._send(node, kind, random.Random(int(number)))
+
+        def answered(answer: Answered) -> bool:
+            self.outcomes.answered()
+            # Queries may see the same state, but each command makes a new one.
+            if answer.index < before + (kind == "command"):
+                self._stale.append((kind, number, answer.index, before))
+            self._answered_index = max(self._answered_index, answer.index)
+            return True
+
+        def failed(failure: Failure) -> bool:
+            self.outcomes.failed(failure)
+            return False
+
+        return outcome.addCallbacks(answered, failed)
+
+    def _send(self, node: RaftNode, kind: str, rng: random.Random) -> Deferred[Any]:
+        if kind == "query":
+            return node.read(_draw(self._plugin.query, rng))
+        command = _draw(self._plugin.command, rng)
+        self._proposed[command] += 1
+        return node.propose(command)
+
+    def check_agreement(self, machines: Mapping[str, Any]) -> None:
+        for server_id, machine in sorted(machines.items()):
+            index = machine.position[0]
+            require(index >= self._answered_index, "an acknowledged command is lost", server_id, index)
+
+    def check_history(self) -> bool:
+        require(
+            not self._stale, "an answer is older than an earlier one (kind, number, index, earlier index)", *self._stale
+        )
+        applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
+        # The node has proposed these.
+        applied.pop(getattr(self._build(), "upgrade", b""), None)
+        if isinstance(self._plugin, TypedPlugin):
+            applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
+        twice = applied - self._proposed
+        require(not twice, "a command was applied more often than it was proposed", *twice)
+        if isinstance(self._plugin, TypedPlugin):
+            check_failed_commands(self._build(), self.chronicle)
+        check_restore(self._build, self.chronicle, random.Random(self._seed))
+        check_in_other_processes(self._reference, self._options, self.chronicle)
+        return True
+
+
+def check_failed_commands(replica: TypedStateMachine, chronicle: Chronicle) -> None:
+    """
+    Apply the commands to a new replica, and compare its state before and after those that raise an exception.
+
+    :raises MachineBroken: one has changed the state. Its caller would believe that nothing has happened.
+    """
+    failures = 0
+    for (index, _), step in sorted(chronicle.entries.items()):
+        if isinstance(step.what, int):
+            replica.advance(index, step.time_ms, step.what)
+            continue
+        is_checked = step.result.startswith(("b'!", 'b"!')) and failures < MAX_FAILURES
+        # The first chunk has the index.
+        before = replica.snapshot()[1:] if is_checked else None
+        [outcome] = replica.apply(index, [step.what], step.time_ms)
+        failures += is_checked
+        if is_checked and replica.snapshot()[1:] != before:
+            _report_change(getattr(type(replica.machine), name_of_call(step.what)), outcome, index)
+
+
+def _report_change(method: Callable[..., Any], outcome: bytes, index: int) -> None:
+    with contextlib.suppress(OSError):
+        if KEEPS_CHANGES in inspect.getsource(method):
+            return
+    try:
+        decode_outcome(method, outcome)
+    except Exception as error:
+        raised = ", ".join([f"{type(error).__name__}: {cut(str(error))}", *getattr(error, "__notes__", ())])
+        raise MachineBroken(
+            f"{method.__qualname__} changed the state and then raised an exception, at index {index}: {raised}\n"
+            f"  The change stays. Check first, or write the comment `{KEEPS_CHANGES}` in the method"
+        ) from None
+
+
+def _draw(draw: Callable[[random.Random], object], rng: random.Random) -> bytes:
+    try:
+        drawn = draw(rng)
+    except Exception as error:
+        raise MachineBroken(f"the plugin's {draw.__name__}() raised: {type(error).__name__}: {error}") from error
+    if type(drawn) is not bytes:
+        raise MachineBroken(f"the plugin's {draw.__name__}() must return bytes; it returned {drawn!r}")
+    return drawn

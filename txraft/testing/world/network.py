@@ -1,0 +1,495 @@
+"""
+A network in memory that can lose, duplicate, reorder and delay messages. Each link can be cut in each direction.
+
+Two processes complete a handshake before they exchange messages, by the same rules as on a real connection.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+
+import attrs
+from twisted.internet.defer import Deferred, fail, succeed
+from zope.interface import implementer
+
+from txraft.core.cluster_id import has_epoch
+from txraft.core.levels import Level
+from txraft.core.membership import Contact
+from txraft.core.messages import ANSWERS, CLIENT_MESSAGES, ClientMessage, Message
+from txraft.errors import ProtocolError, Stopped
+from txraft.formats.codec import decode_hello, decode_message, encode_hello, encode_message
+from txraft.formats.framing import Splitter
+from txraft.interfaces import (
+    CONNECTING,
+    REFUSED,
+    Addresses,
+    Identity,
+    IPartialSnapshot,
+    ISnapshotReader,
+    ITransport,
+    Snapshot,
+    Timing,
+)
+from txraft.net.handshake import MAX_HELLO_BYTES, Registry
+from txraft.testing.checks.invariants import require
+from txraft.testing.world.clock import SimulatedClock
+from txraft.testing.world.transfers import SimulatedTransfer
+
+CONNECT_S = 0.001
+
+REDIAL_S = 0.05
+"""How often an empty server dials the listed ones. It sends no frames, which would complete a handshake."""
+
+UNNOTICED_S = 0.5
+"""Longest time until a receiver notices a lost connection. Until then, data that was already sent still arrives."""
+
+REPLAY_SAMPLE = 40
+"""Number of old frames kept for `Network.replay`, for each kind of message."""
+
+Receive = Callable[[str, Sequence[Message | ClientMessage]], None]
+Accept = Callable[[str, Snapshot], Deferred[IPartialSnapshot]]
+
+
+@attrs.define
+class NetworkFaults:
+    """Probabilities of faults for each frame, and the range of delays in seconds. The default is a good network."""
+
+    drop: float = 0.0
+    duplicate: float = 0.0
+    min_delay_s: float = 0.0002
+    max_delay_s: float = 0.001
+    late: float = 0.0
+    max_late_s: float = 0.0
+    """Longest delay of a late frame. A frame is late with the probability `late`."""
+    reorders: bool = False
+    """Whether frames in one direction can overtake each other. On a TCP connection, they can't."""
+
+
+def nothing(*_: str) -> None:
+    """Do nothing. The default of `Network.on_commit`."""
+
+
+class Network:
+    """
+    All links of a cluster. Messages are encoded and decoded, so a receiver never gets the sender's object.
+
+    :ivar faults: the faults that apply from now on.
+    :ivar frames: number of frames sent, by (sender, receiver, name of the message's class).
+    :ivar harmed: number of frames that were dropped, duplicated or delayed, by kind of fault.
+    :ivar refused: number of frames from processes whose handshake failed.
+    :ivar trace: called with a line for every delivery.
+    """
+
+    excuses_refusals = False
+    """Whether a server may refuse a message of another one. That happens if a term has two leaders."""
+
+    def __init__(self, clock: SimulatedClock, rng: random.Random) -> None:
+        self.faults = NetworkFaults()
+        self.frames: dict[tuple[str, str, str], int] = {}
+        self.harmed: Counter[str] = Counter()
+        self.refused = 0
+        self.starts = itertools.count(1)
+        """An id for each process."""
+        self.trace: Callable[[bytes], None] = lambda line: None
+        self._clock = clock
+        self._rng = rng
+        self.addresses: dict[str, str] = {}
+        """Addresses by server id, for servers whose address isn't their id. Frames to other addresses are lost."""
+        self._cut: set[tuple[str, str]] = set()
+        self._receivers: dict[str, SimulatedTransport] = {}
+        self._arrival: dict[tuple[str, str], float] = {}
+        self._resets = 0
+        self._carried: defaultdict[int, int] = defaultdict(int)
+        self.transfers: dict[SimulatedTransfer, None] = {}
+        """Snapshot transfers in progress, used as an ordered set."""
+        self.on_commit: Callable[[str, str], object] = nothing
+        """
+        Called with the sender's and receiver's ids when a snapshot has arrived completely, before it is committed.
+        """
+        self._old: dict[int, list[tuple[SimulatedTransport, str, bytes]]] = {}
+
+    def transport(self, server_id: str, when_awake: Callable[[Callable[[], object]], None]) -> SimulatedTransport:
+        """
+        Return a new transport for a server. Once it starts, it replaces the server's earlier one.
+
+        :param when_awake: calls its argument as soon as the server's process isn't paused.
+        """
+        return SimulatedTransport(self, server_id, when_awake)
+
+    def cut(self, sender: str, receiver: str) -> None:
+        """Cut the link in this direction. Messages already sent are lost, too."""
+        self._cut.add((sender, receiver))
+
+    def heal(self) -> None:
+        """Restore all links."""
+        self._cut.clear()
+
+    def mend(self, sender: str, receiver: str) -> None:
+        """Restore the link in this direction."""
+        self._cut.discard((sender, receiver))
+
+    def partition(self, *groups: Sequence[str]) -> None:
+        """Cut all links between servers of different groups. Other cut links stay cut."""
+        for one in groups:
+            for other in groups:
+                if one is not other:
+                    self._cut.update((a, b) for a in one for b in other)
+
+    def is_cut(self, sender: str, receiver: str) -> bool:
+        return (sender, receiver) in self._cut
+
+    def attach(self, transport: SimulatedTransport) -> None:
+        self._receivers[transport.server_id] = transport
+        self._clock.callLater(CONNECT_S, self._connect, transport)
+
+    def _connect(self, transport: SimulatedTransport) -> None:
+        """Connect a new process to all others. If that fails, the next frame on the link completes the handshake."""
+        if self.is_attached(transport):
+            self._dial(transport, sorted(self._receivers))
+
+    def _redial(self, transport: SimulatedTransport) -> None:
+        if self.is_attached(transport):
+            self._dial(transport, filter(transport.keeps_link_to, sorted(self._receivers)))
+
+    def _dial(self, transport: SimulatedTransport, server_ids: Iterable[str]) -> None:
+        for server_id in server_ids:
+            if server_id != transport.server_id:
+                self.reached(transport, server_id)
+        if transport.is_wishing:
+            self._clock.callLater(REDIAL_S, self._redial, transport)
+
+    def other_end(self, sender_id: str, receiver_id: str) -> SimulatedTransport | None:
+        """Return the receiver's process, or None if it is down or a direction of the link is cut."""
+        is_cut = self.is_cut(sender_id, receiver_id) or self.is_cut(receiver_id, sender_id)
+        return None if is_cut else self._receivers.get(receiver_id)
+
+    def is_attached(self, transport: SimulatedTransport) -> bool:
+        return self._receivers.get(transport.server_id) is transport
+
+    def detach(self, transport: SimulatedTransport) -> None:
+        if self.is_attached(transport):
+            del self._receivers[transport.server_id]
+            self._break_off(transport)
+
+    def _break_off(self, transport: SimulatedTransport) -> None:
+        for transfer in list(self.transfers):
+            if transfer.involves(transport):
+                transfer.break_off()
+
+    # -- for snapshots
+
+    def now(self) -> float:
+        return self._clock.now
+
+    def later(self, seconds: float, do: Callable[[], None]) -> None:
+        self._clock.callLater(seconds, do)
+
+    def delay(self) -> float:
+        """Return a random delay for a message that isn't late, in seconds."""
+        return self._rng.uniform(self.faults.min_delay_s, self.faults.max_delay_s)
+
+    def unnoticed(self) -> float:
+        """Return after how many seconds a snapshot's receiver notices a lost connection. Half of the time, at once."""
+        return max(0.0, self._rng.uniform(-UNNOTICED_S, UNNOTICED_S))
+
+    def is_unlucky(self) -> bool:
+        """Return whether a connection breaks now, at random."""
+        return self._rng.random() < self.faults.drop
+
+    def reached(self, sender: SimulatedTransport, receiver_id: str) -> SimulatedTransport | None:
+        """Return the process that a sender can connect to, or None if it can't."""
+        transport = self.other_end(sender.server_id, receiver_id)
+        return transport if transport is not None and sender.shakes_hands_with(transport) else None
+
+    def carry(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        """Send one frame, subject to the faults."""
+        faults, rng = self.faults, self._rng
+        if rng.random() < faults.drop:
+            self.harmed["frame dropped"] += 1
+            return
+        self._keep_for_replay(sender, receiver, payload)
+        is_double = rng.random() < faults.duplicate
+        self._send_delayed(sender, receiver, payload)
+        if is_double:
+            self.harmed["frame duplicated"] += 1
+            self._send_delayed(sender, receiver, payload)
+
+    def _send_delayed(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        faults, rng, now = self.faults, self._rng, self._clock.now
+        longest_s = faults.max_delay_s
+        if rng.random() < faults.late:
+            self.harmed["frame late"] += 1
+            longest_s = faults.max_late_s
+        arrival = now + rng.uniform(faults.min_delay_s, longest_s)
+        if not faults.reorders:
+            link = (sender.server_id, receiver)
+            arrival = self._arrival[link] = max(arrival, self._arrival.get(link, 0.0))
+        self._send(arrival - now, sender, receiver, payload)
+
+    def _send(self, delay_s: float, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        self._clock.schedule(delay_s, self._deliver, (self._resets, sender, receiver, payload), {})
+
+    def reset(self) -> None:
+        """Reset every connection. Messages in transit are lost, and each pair needs a new handshake."""
+        self._resets += 1
+        for transport in self._receivers.values():
+            transport.disconnect()
+        for transfer in list(self.transfers):
+            transfer.break_off()
+
+    def replay(self, count: int) -> None:
+        """Deliver this many old frames again, to their first receivers. All kinds of messages are equally likely."""
+        for old in self._rng.choices([old for _, old in sorted(self._old.items())], k=count) if self._old else ():
+            self._send(0, *self._rng.choice(old))
+
+    def _keep_for_replay(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        """Keep a random sample of all frames so far, for each kind of message. The first byte is the kind."""
+        kind = payload[0]
+        self._carried[kind] += 1
+        old = self._old.setdefault(kind, [])
+        if len(old) < REPLAY_SAMPLE:
+            old.append((sender, receiver, payload))
+        elif (place := self._rng.randrange(self._carried[kind])) < REPLAY_SAMPLE:
+            old[place] = (sender, receiver, payload)
+
+    def _reaches(self, address: str, receiver: str) -> bool:
+        """Return whether a frame to this address reaches the server. An address may have a suffix after a slash."""
+        return address.partition("/")[0] == self.addresses.get(receiver, receiver)
+
+    def _deliver(self, resets: int, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
+        transport = self._receivers.get(receiver)
+        if transport is None or resets != self._resets or self.is_cut(sender.server_id, receiver):
+            return
+        if not self._reaches(sender.address(receiver), receiver):
+            return
+        if not sender.shakes_hands_with(transport):
+            self.refused += 1
+            return
+        self.trace(b"%s>%s %s" % (sender.server_id.encode(), receiver.encode(), payload))
+        transport.arrive(sender, payload)
+
+
+@implementer(ITransport)
+class SimulatedTransport:
+    """One server process's end of a `Network`. `on_send` is called with every message before it is sent."""
+
+    is_disowned = False
+
+    def __init__(self, network: Network, server_id: str, when_awake: Callable[[Callable[[], object]], None]) -> None:
+        self.server_id = server_id
+        self.on_send: Callable[[str, Message], None] = lambda receiver_id, message: None
+        self._network = network
+        self.when_awake = when_awake
+        self._registry = Registry()
+        self._refusals: dict[SimulatedTransport, str] = {}
+        self._met: set[SimulatedTransport] = set()
+        self._receive: Receive = lambda sender, messages: None
+        self.accept: Accept = lambda sender, offer: fail(Stopped("not started"))
+        self._queued: list[tuple[str, bytes]] = []
+        self.hides_history = False
+        """Whether the process says nothing about its disk, as earlier versions of txraft do."""
+        self.is_old = False
+        """Whether the process is of a version that neither sends nor understands a `ClientMessage`."""
+        self.transfers: list[SimulatedTransfer] = []
+        """All snapshot transfers that this process has begun."""
+
+    def start(self, identity: Identity, receive: Receive, met: Callable[[], None], accept: Accept) -> None:
+        self._registry.us = identity
+        self._registry.met = lambda: self.when_awake(met)
+        self._receive = receive
+        self.accept = accept
+        self._network.attach(self)
+
+    def set_history(
+        self,
+        start: tuple[int, int] | None,
+        acknowledged: Callable[[str, int], tuple[int, int]],
+        outdated: Callable[[str], None],
+    ) -> None:
+        if start is not None and not self.hides_history:
+            self._registry.start = (next(self._network.starts), *start)
+        self._registry.acknowledged = acknowledged
+        self._registry.outdated = lambda reason: self.when_awake(partial(outdated, reason))
+
+    def arrive(self, sender: SimulatedTransport, payload: bytes) -> None:
+        """Receive a frame from a server after a completed handshake."""
+        self.when_awake(partial(self._hand_over, sender, payload))
+
+    def receive(self, sender_id: str, message: Message) -> None:
+        """Receive a message that no process has sent."""
+        self._receive(sender_id, [message])
+
+    def _hand_over(self, sender: SimulatedTransport, payload: bytes) -> None:
+        if sender not in self._met:
+            return  # The connection was closed while this process was paused.
+        try:
+            message = decode_message(payload)
+            if isinstance(message, CLIENT_MESSAGES):
+                require(not self.is_old, "a server of an earlier version was sent a request", sender.server_id)
+            is_counted = self._registry.is_counted(sender.server_id, sender.incarnation)
+            if is_counted or not isinstance(message, ANSWERS):
+                self._receive(sender.server_id, [message])
+        except ProtocolError as error:
+            if self._network.excuses_refusals:
+                return
+            raise AssertionError(f"{self.server_id} refused what {sender.server_id} sent: {error}") from error
+
+    def shakes_hands_with(self, other: SimulatedTransport) -> bool:
+        """
+        Complete the handshake with another process if that wasn't done yet. Return whether both accept each other.
+
+        Frames of a process that has died still arrive where it had completed a handshake, and nowhere else. Once the
+        server's next process completes one there, they are dropped.
+        """
+        if other in self._met and self in other._met:
+            return True
+        is_any_dead = not (self._network.is_attached(self) and self._network.is_attached(other))
+        if is_any_dead or not other._accepts(self):
+            return False
+        if not self._accepts(other):
+            if self.keeps_link_to(other.server_id):
+                # That one has answered, and knows who wanted to connect.
+                other._registry.learn(decode_hello(self.hello_to(other.server_id)), is_claim=True)
+            return False
+        self._meet(other)
+        other._meet(self)
+        return True
+
+    def _accepts(self, other: SimulatedTransport) -> bool:
+        hello = decode_hello(other.hello_to(self.server_id))
+        refusal = self._registry.refusal_of(hello)
+        if refusal is not None:
+            is_counted = self._registry.is_counted(other.server_id, other.incarnation)
+            # The present leader must be able to reach a new server, even if that doesn't know the leader. Pitfalls M14.
+            is_waiting = not self._registry.us.cluster_id and has_epoch(hello.cluster_id) and is_counted
+            require(
+                not is_waiting, "a server without a cluster refused a handshake with a member", self.server_id, refusal
+            )
+            answer = _payload(self._registry.refuse(hello, refusal))
+            other._registry.learn_refusal(decode_hello(answer))
+            other._refusals[self] = refusal
+            self._registry.note_claim(hello)
+        return refusal is None
+
+    @property
+    def incarnation(self) -> int:
+        """The random number that identifies this process's data directory."""
+        return self._registry.us.incarnation
+
+    def address(self, server_id: str) -> str:
+        """Return the address that this process uses for a server."""
+        return self._registry.address(server_id)
+
+    def knows(self, identity: Identity) -> bool:
+        """Return whether this process has completed a handshake with this server and data directory."""
+        return self._registry.incarnations.get(identity.server_id) == identity.incarnation
+
+    def keeps_link_to(self, server_id: str) -> bool:
+        """Return whether the node wants a link to this server."""
+        return server_id in self._registry.contacts
+
+    def hello_to(self, receiver_id: str) -> bytes:
+        """Return this process's handshake message for a server."""
+        hello = _payload(self._registry.hello_to(receiver_id))
+        if not self.is_old:
+            return hello
+        decoded = attrs.evolve(decode_hello(hello), takes_requests=False, heartbeat_ms=0, election_ms=0)
+        return encode_hello(attrs.evolve(decoded, knows_users=False, level=0, version=""))
+
+    def _meet(self, other: SimulatedTransport) -> None:
+        # A new connection of a server closes the one of its previous process. See `Acceptor` in txraft/net/.
+        self._met = {each for each in self._met if each.server_id != other.server_id}
+        self._met.add(other)
+        self._registry.refusal = ""
+        self._refusals.pop(other, None)
+        self._registry.learn(decode_hello(other.hello_to(self.server_id)))
+
+    def set_peers(self, peers: Sequence[Contact]) -> None:
+        self._registry.set_peers(peers)
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close all connections, so that each needs a new handshake."""
+        self._met.clear()
+
+    def watch_claims(self, claimed: Callable[[str], None]) -> None:
+        self._registry.claimed = lambda claimant: self.when_awake(partial(claimed, claimant))
+
+    @property
+    def is_wishing(self) -> bool:
+        """Whether this process is empty and listed in its `servers`."""
+        return bool(self._registry.us.wish) and not self._registry.us.cluster_id
+
+    def join(self, cluster_id: str) -> None:
+        if not self._registry.us.cluster_id:
+            self.disconnect()
+        self._registry.us = attrs.evolve(self._registry.us, cluster_id=cluster_id)
+
+    def set_timing(self, timing: Timing) -> None:
+        self._registry.timing = timing
+
+    def require_level(self, level: Level) -> None:
+        self._registry.required_level = level
+
+    def advertise(self, addresses: Addresses) -> None:
+        self._registry.advertised = addresses
+
+    def send(self, receiver_id: str, message: Message | ClientMessage) -> None:
+        if not isinstance(message, CLIENT_MESSAGES):
+            self.on_send(receiver_id, message)
+        if receiver_id in self._registry.peers or receiver_id in self._registry.incarnations:
+            key = (self.server_id, receiver_id, type(message).__name__)
+            self._network.frames[key] = self._network.frames.get(key, 0) + 1
+            self._queued.append((receiver_id, encode_message(message)))
+
+    def send_snapshot(self, receiver_id: str, snapshot: Snapshot, reader: ISnapshotReader) -> SimulatedTransfer:
+        return SimulatedTransfer(self._network, self, receiver_id, snapshot, reader)
+
+    def flush(self) -> None:
+        queued, self._queued = self._queued, []
+        for receiver_id, payload in queued:
+            self._network.carry(self, receiver_id, payload)
+
+    def addresses(self, server_id: str) -> Addresses:
+        return self._registry.addresses(server_id)
+
+    def takes_requests(self, server_id: str) -> bool | None:
+        return self._registry.takes_requests(server_id) and not self.is_old
+
+    def timings(self) -> Mapping[str, Timing]:
+        return self._registry.timings
+
+    def identities(self) -> Mapping[str, Identity]:
+        known = self._registry.identities
+        if not self.is_old:
+            return known
+        # An earlier release begins nothing that a later one has brought.
+        return {server_id: attrs.evolve(each, level=min(each.level, Level.V0_2)) for server_id, each in known.items()}
+
+    def link_status(self, server_id: str) -> str:
+        if not self.is_wishing:
+            return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"
+        # Only here does more than a sentence depend on it.
+        other = self._network.other_end(self.server_id, server_id)
+        if other is None:
+            return "cannot connect"
+        if other in self._refusals:
+            return REFUSED + self._refusals[other]
+        return "connected" if other in self._met and self in other._met else CONNECTING
+
+    @property
+    def refusal(self) -> str:
+        return self._registry.refusal
+
+    def stop(self) -> Deferred[None]:
+        self._network.detach(self)
+        return succeed(None)
+
+
+def _payload(framed: bytes) -> bytes:
+    [payload] = Splitter(MAX_HELLO_BYTES).feed(framed)
+    return payload
