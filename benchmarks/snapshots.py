@@ -21,11 +21,12 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater, react
 
 from txraft.core.snapshot import SnapshotMeta
-from txraft.interfaces import Snapshot, SnapshotWay
+from txraft.interfaces import SnapshotWay
 from txraft.kv.store.machine import KeyValueMachine, pack_set
 from txraft.node.forking import Forker
 from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
 from txraft.node.state import State, prepare
+from txraft.seams import Snapshot
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.writer import WriterThread

@@ -21,7 +21,6 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
-from txraft.interfaces import REFUSED, Snapshot
 from txraft.monitoring.health import Health
 from txraft.monitoring.metrics import Metrics
 from txraft.monitoring.monitor import History
@@ -30,6 +29,7 @@ from txraft.node import MemberStatus, RaftNode
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.membership import ChangePlan, Constitution, already_so
 from txraft.node.snapshots import HeldSnapshot
+from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
 

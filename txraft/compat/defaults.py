@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 from twisted.internet.defer import Deferred, succeed
 
 from txraft.core.levels import Level
-from txraft.interfaces import Timing
+from txraft.seams import Timing
 
 _T = TypeVar("_T")
 

@@ -50,7 +50,7 @@ from txraft.core.messages import (
 )
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ProtocolError
-from txraft.interfaces import Identity, Snapshot
+from txraft.seams import Identity, Snapshot
 
 PROTOCOL_VERSION = 1
 

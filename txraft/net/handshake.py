@@ -17,7 +17,7 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Contact
 from txraft.formats.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
 from txraft.formats.framing import frame
-from txraft.interfaces import Addresses, Identity, Timing
+from txraft.seams import Addresses, Identity, Timing
 
 MAX_HELLO_BYTES = 4096
 """Limit of a frame until the handshake is complete."""

@@ -36,7 +36,6 @@ from txraft.core.messages import ANSWERS, ClientMessage, Message
 from txraft.errors import ProtocolError
 from txraft.formats.codec import ConnectionRole, Hello, decode_message, encode_message
 from txraft.formats.framing import frame
-from txraft.interfaces import CONNECTING, REFUSED, Addresses, Identity, ISnapshotReader, ITransport, Snapshot, Timing
 from txraft.net.connections import Link, LinkLogger, dial, retry_delays
 from txraft.net.handshake import (
     MAX_HELLO_BYTES,
@@ -49,6 +48,7 @@ from txraft.net.handshake import (
 )
 from txraft.net.snapshot_links import MAX_FRAME_BYTES, AcceptSnapshot, SnapshotReception, SnapshotTransfer
 from txraft.net.tcp import describe_address, listen_now, why_not_connected, write_now
+from txraft.seams import CONNECTING, REFUSED, Addresses, Identity, ISnapshotReader, ITransport, Snapshot, Timing
 
 REACHABLE = "reachable"
 """What `PeerTransport.probe` returns for a server that this one could work with."""

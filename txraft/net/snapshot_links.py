@@ -31,10 +31,10 @@ from txraft.formats.codec import (
     encode_snapshot_frame,
 )
 from txraft.formats.framing import frame
-from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotTransfer, Snapshot
 from txraft.net.connections import Link, LinkLogger, dial, retry_delays
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_SENTENCE, Registry, quoted, wrong_server
 from txraft.net.tcp import Pace, why_not_connected
+from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotTransfer, Snapshot
 
 CHUNK_BYTES = 1 << 17
 WINDOW_BYTES = 8 * CHUNK_BYTES

@@ -6,7 +6,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from txraft.core.raft import Raft
-from txraft.interfaces import ILogStore
+from txraft.seams import ILogStore
 
 RETRY_S = 1.0
 """How often a server with a full disk looks for room, in seconds."""

@@ -36,9 +36,9 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES
 from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
-from txraft.interfaces import ITransport
 from txraft.node.pending import Batch, Proposals, Reads
 from txraft.node.status import Phase
+from txraft.seams import ITransport
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -25,10 +25,10 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Contact, Membership
 from txraft.core.raft import Raft, decode_memberships
 from txraft.errors import ChangeRefused, OutdatedData, Stopped, StorageError
-from txraft.interfaces import CONNECTING, REFUSED, Identity, ILogStore, ITransport, Recovered
 from txraft.node.membership import contacts
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
+from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport, Recovered
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

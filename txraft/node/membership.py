@@ -26,7 +26,7 @@ from txraft.errors import (
     OutcomeUnknown,
     Stopped,
 )
-from txraft.interfaces import CONNECTING
+from txraft.seams import CONNECTING
 
 Outcome = Membership | Exception | None
 """The membership if the request succeeded, an exception if it failed, None while it is pending."""

@@ -49,7 +49,7 @@ from txraft.errors import (
     Stopped,
     StorageError,
 )
-from txraft.interfaces import Addresses, Identity, ILogStore, IStateMachine, ITransport, Recovered, Snapshot
+from txraft.interfaces import IStateMachine
 from txraft.node.disk_room import DiskRoom
 from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
@@ -77,6 +77,7 @@ from txraft.node.state import Applier, State
 from txraft.node.status import NodeStatus, Phase, describe, reasons_of
 from txraft.node.timing import TimingLog
 from txraft.node.watches import Watches
+from txraft.seams import Addresses, Identity, ILogStore, ITransport, Recovered, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 

@@ -15,7 +15,8 @@ from txraft.core.levels import CURRENT, Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_id, machine_name, machine_version
 from txraft.core.raft import Raft
-from txraft.interfaces import ILeveledMachine, ITransport, IVersionedMachine
+from txraft.interfaces import ILeveledMachine, IVersionedMachine
+from txraft.seams import ITransport
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

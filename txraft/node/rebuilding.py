@@ -27,10 +27,10 @@ from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
 from txraft.errors import StorageError
-from txraft.interfaces import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, ITransport, Snapshot
 from txraft.node.forking import IForker
 from txraft.node.snapshot_taking import SnapshotTaker
 from txraft.node.state import State, prepare
+from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, ITransport, Snapshot
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

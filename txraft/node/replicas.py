@@ -21,13 +21,13 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
-from txraft.interfaces import ISnapshotStore, ITransport, Snapshot
 from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
 from txraft.node.digests import Digest, Digester
 from txraft.node.forking import IForker
 from txraft.node.reason import Reason
 from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.state import State
+from txraft.seams import ISnapshotStore, ITransport, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
 
 if TYPE_CHECKING:

@@ -20,9 +20,10 @@ from twisted.python.failure import Failure
 
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
-from txraft.interfaces import ISnapshotImage, ISnapshotStore, ISnapshotWriter, IStreamedSnapshot, Snapshot, SnapshotWay
+from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
 from txraft.node.state import State
+from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 
 _Write = Callable[[], Deferred[None]]
 

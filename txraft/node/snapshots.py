@@ -20,11 +20,12 @@ from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
-from txraft.interfaces import ILogStore, IPreparedRestore, ISnapshotReader, ISnapshotStore, ITransport, Snapshot
+from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
 from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings, TakingStatus
 from txraft.node.snapshot_transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.node.state import Restore, State, prepare
+from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, ITransport, Snapshot
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -18,17 +18,10 @@ from twisted.internet.interfaces import IReactorTime
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
-from txraft.interfaces import (
-    IPreparedRestore,
-    ISlicedMachine,
-    ISnapshotReader,
-    ISnapshotStore,
-    IStateMachine,
-    ITimedStateMachine,
-    Snapshot,
-)
+from txraft.interfaces import IPreparedRestore, ISlicedMachine, IStateMachine, ITimedStateMachine
 from txraft.node.pending import Proposals
 from txraft.node.replay_watch import ReplayWatch
+from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Point
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
 from txraft.sessions.users import UserChange

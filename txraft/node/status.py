@@ -13,11 +13,11 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
-from txraft.interfaces import ITransport, StorageStatus
 from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.why import reasons
+from txraft.seams import ITransport, StorageStatus
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -5,8 +5,8 @@ from __future__ import annotations
 from twisted.logger import Logger
 
 from txraft.core.raft import Raft
-from txraft.interfaces import ITransport, Timing
 from txraft.node.settings import NodeSettings
+from txraft.seams import ITransport, Timing
 
 
 def late_heartbeats(raft: Raft, settings: NodeSettings, transport: ITransport) -> dict[str, str]:

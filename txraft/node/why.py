@@ -20,11 +20,11 @@ from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
-from txraft.interfaces import ITransport, StorageStatus
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.snapshots import SnapshotsStatus
 from txraft.node.timing import late_heartbeats
+from txraft.seams import ITransport, StorageStatus
 
 if TYPE_CHECKING:
     from txraft.node.node import RaftNode

@@ -53,7 +53,7 @@ from txraft.core.machine_id import label, split_label
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.formats.framing import HEADER_BYTES, FramingError, Splitter, frame
-from txraft.interfaces import Snapshot
+from txraft.seams import Snapshot
 from txraft.storage.files import IFileSystem, Syncs, other_format
 
 FORMAT_VERSION = 3

@@ -32,14 +32,7 @@ from zope.interface import implementer
 
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
-from txraft.interfaces import (
-    IPartialSnapshot,
-    ISnapshotArchive,
-    ISnapshotReader,
-    ISnapshotStore,
-    ISnapshotWriter,
-    Snapshot,
-)
+from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.files import IFileSystem, Syncs, make_directory, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, damaged, verify
 from txraft.storage.writer import IWriter

@@ -31,7 +31,7 @@ import google_crc32c
 from txraft.core.messages import HardState
 from txraft.errors import NoSpace, ProtocolError, StorageError
 from txraft.formats import codec
-from txraft.interfaces import Identity
+from txraft.seams import Identity
 from txraft.storage.files import IFileSystem, Syncs, directory_of, other_format, unlink_if_there
 
 _MAGIC = b"txraftST"

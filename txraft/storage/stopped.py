@@ -15,7 +15,7 @@ from txraft.core.machine_id import is_other_machine
 from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, StorageError
-from txraft.interfaces import Identity, Snapshot
+from txraft.seams import Identity, Snapshot
 from txraft.storage.files import (
     FileSystem,
     IFileSystem,

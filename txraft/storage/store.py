@@ -20,7 +20,7 @@ from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.formats import codec
-from txraft.interfaces import Identity, ILogStore, Recovered, Snapshot, StorageStatus
+from txraft.seams import Identity, ILogStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path

@@ -31,7 +31,8 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ConfigError, StorageError
-from txraft.interfaces import Identity, IStateMachine, IStateMachinePlugin, Snapshot
+from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.seams import Identity, Snapshot
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem, IFileSystem, Syncs, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, verify

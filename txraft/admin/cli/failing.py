@@ -18,8 +18,9 @@ from twisted.python.failure import Failure
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import MachineError, TxraftError
-from txraft.interfaces import ISnapshotStore, IStateMachine, Recovered
+from txraft.interfaces import IStateMachine
 from txraft.node.state import State, prepare
+from txraft.seams import ISnapshotStore, Recovered
 
 MAX_FAILING = 100
 """If a state machine fails at more entries than this, it is the wrong one or broken, and none is skipped."""

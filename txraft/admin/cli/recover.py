@@ -37,9 +37,10 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
 from txraft.errors import ConfigError, TxraftError
-from txraft.interfaces import Identity, IStateMachinePlugin, Recovered
+from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
 from txraft.node.membership import sentence
+from txraft.seams import Identity, Recovered
 from txraft.storage import bar
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter

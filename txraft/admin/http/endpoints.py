@@ -19,7 +19,7 @@ from twisted.web.http import Request
 
 from txraft.admin.http.schema import Schema, problem_with
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
-from txraft.interfaces import ISnapshotReader
+from txraft.seams import ISnapshotReader
 
 MAX_BODY_BYTES = 64 * 1024
 """The server refuses longer request bodies."""

@@ -13,12 +13,12 @@ from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Overloaded
-from txraft.interfaces import Snapshot
 from txraft.node import RaftNode
 from txraft.node.comparison_status import EQUAL
 from txraft.node.identity import REDIAL_S
 from txraft.node.replicas import PATIENCE_S
 from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
+from txraft.seams import Snapshot
 from txraft.testing.checks.arrivals import SLOW_SNAPSHOTS, Arrivals
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.snapshot_truth import DIRECTORY

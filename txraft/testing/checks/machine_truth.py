@@ -19,10 +19,10 @@ from txraft.interfaces import (
     IStateMachine,
     ITimedStateMachine,
     IVersionedMachine,
-    Snapshot,
     SnapshotWay,
 )
 from txraft.node.snapshot_taking import TakingSettings
+from txraft.seams import Snapshot
 from txraft.testing.checks.history_truth import Histories
 from txraft.testing.checks.invariants import broken, require
 

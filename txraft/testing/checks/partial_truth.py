@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from txraft.interfaces import IPartialSnapshot, Snapshot
+from txraft.seams import IPartialSnapshot, Snapshot
 from txraft.testing.checks.machine_truth import Record
 from txraft.testing.world.disk import FakeDisk
 

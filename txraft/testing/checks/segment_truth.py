@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txraft.formats import codec
-from txraft.interfaces import Snapshot
+from txraft.seams import Snapshot
 from txraft.storage import segment as layout
 from txraft.storage.segment import SegmentHeader
 from txraft.testing.checks.snapshot_truth import KEEP

@@ -9,14 +9,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from txraft.core.snapshot import SnapshotMeta
-from txraft.interfaces import (
-    IPartialSnapshot,
-    ISnapshotArchive,
-    ISnapshotReader,
-    ISnapshotStore,
-    ISnapshotWriter,
-    Snapshot,
-)
+from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.snapshot_file import BadSnapshot, Decoder
 from txraft.testing.checks.machine_truth import Record
 from txraft.testing.checks.partial_truth import Receptions

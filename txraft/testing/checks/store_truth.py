@@ -12,7 +12,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.interfaces import ILogStore, Recovered, StorageStatus
+from txraft.seams import ILogStore, Recovered, StorageStatus
 from txraft.testing.checks.compaction import Forgetting
 from txraft.testing.checks.invariants import broken
 from txraft.testing.checks.machine_truth import Record

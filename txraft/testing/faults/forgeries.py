@@ -21,7 +21,7 @@ from txraft.core.messages import (
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ProtocolError
-from txraft.interfaces import Snapshot
+from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import require
 from txraft.testing.world.cluster import Cluster
 

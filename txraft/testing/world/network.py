@@ -23,7 +23,8 @@ from txraft.core.messages import ANSWERS, CLIENT_MESSAGES, ClientMessage, Messag
 from txraft.errors import ProtocolError, Stopped
 from txraft.formats.codec import decode_hello, decode_message, encode_hello, encode_message
 from txraft.formats.framing import Splitter
-from txraft.interfaces import (
+from txraft.net.handshake import MAX_HELLO_BYTES, Registry
+from txraft.seams import (
     CONNECTING,
     REFUSED,
     Addresses,
@@ -34,7 +35,6 @@ from txraft.interfaces import (
     Snapshot,
     Timing,
 )
-from txraft.net.handshake import MAX_HELLO_BYTES, Registry
 from txraft.testing.checks.invariants import require
 from txraft.testing.world.clock import SimulatedClock
 from txraft.testing.world.transfers import SimulatedTransfer

@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.errors import TransferFailed
-from txraft.interfaces import ISnapshotReader, ISnapshotTransfer, Snapshot
+from txraft.seams import ISnapshotReader, ISnapshotTransfer, Snapshot
 
 if TYPE_CHECKING:
     from txraft.testing.world.network import Network, SimulatedTransport
