@@ -6,7 +6,8 @@ import time
 from dataclasses import dataclass
 
 from txraft import Machine, command
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -8,8 +8,7 @@ import sys
 import time
 from types import GeneratorType
 
-from txraft.kv.server.connection import Limits
-from txraft.kv.store.commands import COMMANDS, Kind
+from txraft.kv.store.commands import COMMANDS, Kind, Limits
 from txraft.kv.store.machine import KeyValueMachine
 
 LIMITS = Limits(1 << 14, 1 << 19)

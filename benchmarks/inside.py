@@ -14,7 +14,7 @@ from zope.interface import implementer
 from txraft.errors import NotLeader
 from txraft.interfaces import IStateMachinePlugin
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.store.machine import pack_set
+from txraft.kv.store.entries import pack_set
 
 IN_FLIGHT = 256
 OPERATIONS = 300_000

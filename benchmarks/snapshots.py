@@ -22,7 +22,8 @@ from twisted.internet.task import deferLater, react
 
 from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import SnapshotWay
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.forking import Forker
 from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
 from txraft.node.state import State, prepare

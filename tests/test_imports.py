@@ -37,6 +37,7 @@ RULES = {
     "typed": "core.levels errors interfaces",
     "typed.port": "client.wire core.levels errors interfaces net.addresses net.tcp node sessions typed.versions",
     "kv": "compat.moved config.values errors interfaces net.addresses net.tcp node sessions.users",
+    "kv.store": "errors interfaces sessions.users",
     "config": "core.machine_id errors interfaces kv.options net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config core errors interfaces kv.options monitoring net node seams sessions storage "
@@ -182,6 +183,7 @@ class SelfTests(SynchronousTestCase):
             ("txraft.core.log", "import txraft.errors", ["txraft.errors"]),
             ("txraft.net.peers", "from txraft.storage import wal", ["txraft.storage.wal"]),
             ("txraft.storage.wal", "def f():\n import txraft.node", ["txraft.node"]),
+            ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
             ("txraft.storage.wal", "from txraft.core.log import Log", []),
         ]
         for module, source, found in cases:

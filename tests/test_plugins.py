@@ -13,7 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from txraft.config.plugins import command_from_text, find_state_machine, id_of, installed_state_machines
 from txraft.errors import CommandRefused, ConfigError
-from txraft.kv.store.machine import KeyValueMachine, Query
+from txraft.kv.store.entries import Query
+from txraft.kv.store.machine import KeyValueMachine
 
 PLUGIN = """
 from zope.interface import implementer

@@ -13,13 +13,13 @@ import pytest
 
 from tests.support.kv import Client, Server, resp
 from tests.support.redis_replies import Reply, parse
-from txraft.kv.server.connection import Limits
 from txraft.kv.server.protocol import Bounds
 from txraft.kv.store import interpreter
 from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, Budget
 from txraft.kv.store.capacity import hard_limit
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import CORRUPT, Op, Query, pack_limit, pack_set, pack_transaction
+from txraft.kv.store.commands import Limits
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_limit, pack_set, pack_transaction
+from txraft.kv.store.machine import CORRUPT
 from txraft.sessions.users import User
 
 WORK, MEMORY = b"the limit of 20000000 steps of work", b"the limit of 64 MiB of memory"

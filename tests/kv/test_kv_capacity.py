@@ -12,7 +12,8 @@ from txraft.kv.options import parse_options
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.kv.server.upkeep import Upkeep
 from txraft.kv.store.capacity import DEFAULT_MAX_BYTES, hard_limit
-from txraft.kv.store.machine import CORRUPT, KeyValueMachine, Op, pack_limit, pack_set
+from txraft.kv.store.entries import Op, pack_limit, pack_set
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine
 from txraft.testing.world.cluster import Cluster
 
 OOM = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"

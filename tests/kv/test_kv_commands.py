@@ -10,11 +10,10 @@ from tests.support.kv import Client, LocalNode, Server, resp
 from txraft.errors import ConfigError, NotLeader, OutcomeUnknown, Overloaded, Stopped, StorageError
 from txraft.kv.options import OPTIONS, parse_options
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server.connection import Limits
 from txraft.kv.server.service import KeyValueService
-from txraft.kv.store.commands import COMMANDS
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import KeyValueMachine, Op
+from txraft.kv.store.commands import COMMANDS, Limits
+from txraft.kv.store.entries import Op, pack_fields
+from txraft.kv.store.machine import KeyValueMachine
 
 NOT_AN_INTEGER = b"-ERR value is not an integer or out of range\r\n"
 SYNTAX_ERROR = b"-ERR syntax error\r\n"

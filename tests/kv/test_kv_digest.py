@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import KeyValueMachine, Op, pack_set, pack_set_expiring
+from txraft.kv.store.entries import Op, pack_fields, pack_set, pack_set_expiring
+from txraft.kv.store.machine import KeyValueMachine
 
 
 def machine_after(*commands):

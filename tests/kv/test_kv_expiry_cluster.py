@@ -12,8 +12,8 @@ from zope.interface import implementer
 from tests.support.seeds import seeds
 from txraft.interfaces import IStateMachine
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import GET_PREFIX, KeyValueMachine, Op, pack_set
+from txraft.kv.store.entries import GET_PREFIX, Op, pack_fields, pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 

@@ -14,23 +14,20 @@ from zope.interface.verify import verifyObject
 
 from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import (
-    CORRUPT,
+from txraft.kv.store.entries import (
     GET_PREFIX,
-    SLICE_KEYS,
-    KeyValueMachine,
     Op,
     Query,
     SetFlag,
-    finish,
     pack_append,
+    pack_fields,
     pack_increment,
     pack_keyed,
     pack_scan,
     pack_set,
     pack_set_with,
 )
+from txraft.kv.store.machine import CORRUPT, SLICE_KEYS, KeyValueMachine, finish
 from txraft.kv.store.snapshots import SNAPSHOT_CHUNK_BYTES
 from txraft.kv.store.values import NOT_AN_INTEGER, TOO_LONG, WOULD_OVERFLOW, Status
 

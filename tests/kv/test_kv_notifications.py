@@ -15,9 +15,10 @@ from tests.support.real_redis import redis_server
 from tests.support.redis_replies import Reply, parse
 from txraft.errors import NotLeader
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server.connection import Limits
 from txraft.kv.server.protocol import Bounds
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.commands import Limits
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 
 COMMANDS = """
 SET a 1 | SET a 1 XX GET | SET a 1 NX | SET a 1 EX 100 | SET a 2 KEEPTTL | SETNX a 1 | SETNX b 1 | SETEX a 100 1

@@ -22,7 +22,7 @@ from twisted.trial.unittest import TestCase
 from tests.support.kv import LocalNode
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.kv.server import service
-from txraft.kv.store.machine import pack_set
+from txraft.kv.store.entries import pack_set
 
 
 def free_port() -> int:

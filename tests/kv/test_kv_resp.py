@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import MIXED, resp
-from txraft.kv.store.resp import BrokenStream, Request, RequestSplitter
+from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter
 
 ARGUMENTS = st.lists(
     st.one_of(st.binary(max_size=20), st.sampled_from([b"*12", b"\r\n*1", b">99", b"get a\r\n"])),

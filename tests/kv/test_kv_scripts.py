@@ -19,8 +19,7 @@ from tests.support.kv import Server
 from tests.support.real_redis import redis_server
 from tests.support.redis_replies import Pair
 from txraft.kv.store import scripts
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import Op
+from txraft.kv.store.entries import Op, pack_fields
 
 TABLE = r"""
 return 1
@@ -402,8 +401,9 @@ def test_scripts_ignore_the_locale_of_the_program(tmp_path: pathlib.Path, monkey
 
 LACKS_MEMORY = """
 import pathlib, resource, sys
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import KeyValueMachine, Op
+from txraft.kv.store.entries import pack_fields
+from txraft.kv.store.machine import KeyValueMachine
+from txraft.kv.store.entries import Op
 machine = KeyValueMachine()
 machine.apply(1, [bytes([Op.UPGRADE, int(sys.argv[1])])], 0)
 def run(text):

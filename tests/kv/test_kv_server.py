@@ -17,9 +17,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import MIXED, MIXED_REPLIES, Client, Server, resp
 from txraft.errors import NotLeader, Stopped
-from txraft.kv.server.connection import Limits
 from txraft.kv.server.protocol import UNREAD_S, WRITE_BYTES, Bounds, Searches, _memory_of
 from txraft.kv.server.service import KeyValueService
+from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import Steps
 
 

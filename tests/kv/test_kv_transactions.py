@@ -8,8 +8,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import Client, Server, resp
 from txraft.errors import WrongVersion
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import CORRUPT, KeyValueMachine, Op, Query, pack_set, pack_set_expiring, pack_transaction
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_set, pack_set_expiring, pack_transaction
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine
 from txraft.kv.store.values import MAX_WATCHED, Aborted
 
 ABORTED = b"*-1\r\n"

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from tests.support.kv import Client, Server, resp
 from tests.support.real_redis import ask, redis_server
 from txraft.errors import NotLeader
-from txraft.kv.store.commands import _TABLE, Kind
+from txraft.kv.store.commands import TABLE, Kind
 from txraft.node.logins import WRONG_S, Logins
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
@@ -113,7 +113,7 @@ def as_line(request: str, *prefixes: str) -> bytes:
 
 
 def test_there_is_a_sample_for_each_command():
-    assert {request.split()[0] for request in REQUESTS} == {command.name for command in _TABLE}
+    assert {request.split()[0] for request in REQUESTS} == {command.name for command in TABLE}
 
 
 @pytest.mark.parametrize("sample", REQUESTS)
@@ -131,7 +131,7 @@ def test_a_read_only_user_changes_nothing(sample, user):
     reply = client.send(as_line(sample, *["a:"] * 3))
     assert state(server) == before
     name = sample.split()[0]
-    is_write = next(command.kind is Kind.WRITE for command in _TABLE if command.name == name)
+    is_write = next(command.kind is Kind.WRITE for command in TABLE if command.name == name)
     assert reply.startswith(b"-NOPERM") == (is_write and not sample.startswith(FOR_READERS)), reply
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.testing.workloads.leases import LEASE_MS, LeaseMachine
 from txraft.testing.workloads.operators import parse_change
 from txraft.testing.world.cluster import Cluster

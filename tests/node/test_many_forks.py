@@ -20,7 +20,8 @@ from tests.support.processes import children
 from tests.support.snapshot_cases import meta
 from tests.support.storage_cases import run
 from txraft.interfaces import Snapshot, SnapshotWay
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.forking import Forker
 from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
 from txraft.node.state import State, prepare

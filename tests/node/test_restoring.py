@@ -12,7 +12,8 @@ from zope.interface import implementer
 from tests.support.snapshot_cases import Server, meta
 from txraft.errors import FatalError, MachineError, StorageError
 from txraft.interfaces import IPreparedRestore
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.state import State, prepare
 from txraft.sessions.table import Opening, SessionTable
 from txraft.testing.workloads.recording import RecordingMachine

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from txraft.core.change import Change
 from txraft.core.levels import Level
-from txraft.kv.store.machine import KeyValueMachine, pack_set
+from txraft.kv.store.entries import pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.versions import VERSION
 from txraft.testing.world.cluster import Cluster
 

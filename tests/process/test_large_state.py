@@ -23,7 +23,7 @@ import pytest
 from tests.support.growing import TIMINGS, Cluster, server_id, succeeded
 from tests.support.processes import RAFTCTL, environment, free_ports, terminate, wait_until
 from tests.support.real_servers import Server, leader_of
-from txraft.kv.store.machine import GET_PREFIX
+from txraft.kv.store.entries import GET_PREFIX
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

@@ -22,6 +22,8 @@ def test_every_old_path_can_be_imported():
         "from txraft import codec, embedding; assert codec.__spec__.name == 'txraft.formats.codec'",
         "from txraft.server import ServerService; from txraft.sessions import SessionTable",
         "from txraft.kv.server import KeyValueProtocol; from txraft.kv.machine import KeyValueMachine",
+        "from txraft.kv.resp import RequestSplitter, LINES, RESP2; from txraft.kv.machine import pack_scan",
+        "from txraft.kv.connection import check_key; from txraft.kv.commands import queue_command",
         "from txraft.testing.faults import Faults; from txraft.core.invariants import require",
     ],
 )

@@ -16,13 +16,12 @@ from txraft import Machine, command, query
 from txraft.client import wire
 from txraft.errors import ProtocolError
 from txraft.formats.framing import frame
-from txraft.kv.server.connection import Limits, WrongRequest
+from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline
 from txraft.kv.store import glob
 from txraft.kv.store.calls import CallRefused
-from txraft.kv.store.commands import COMMANDS, Kind, find_command
+from txraft.kv.store.commands import COMMANDS, Kind, Limits, WrongRequest, find_command
 from txraft.kv.store.decimals import add_decimals
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
-from txraft.kv.store.resp import BrokenStream, Request, RequestSplitter, split_inline
 from txraft.kv.store.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
 from txraft.kv.store.versions import VERSION
 from txraft.typed.calls import encode_call

@@ -19,7 +19,8 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from txraft.kv.store.machine import GET_PREFIX, KeyValueMachine, pack_increment, pack_set
+from txraft.kv.store.entries import GET_PREFIX, pack_increment, pack_set
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node import RaftNode
 from txraft.node.settings import NodeSettings
 from txraft.storage.files import FileSystem

@@ -22,8 +22,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import Op
+from txraft.kv.store.entries import Op, pack_fields
 from txraft.storage.files import FileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer
 from txraft.testing.world.disk import Halted

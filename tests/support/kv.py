@@ -12,9 +12,10 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from txraft.errors import CommandTooLarge
-from txraft.kv.server.connection import Context, Limits
+from txraft.kv.server.connection import Context
 from txraft.kv.server.protocol import Bounds, KeyValueProtocol
 from txraft.kv.server.service import KeyValueFactory
+from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.logins import Logins
 from txraft.sessions.table import SessionTable

@@ -10,8 +10,8 @@ import json
 import pathlib
 from hashlib import sha1
 
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import KeyValueMachine, Op, Query, pack_transaction
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_transaction
+from txraft.kv.store.machine import KeyValueMachine
 
 RECORDED = pathlib.Path(__file__).with_suffix(".json")
 

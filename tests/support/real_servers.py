@@ -25,7 +25,8 @@ from tests.support.processes import (
     wait_until,
 )
 from txraft.core.log import EntryKind
-from txraft.kv.store.machine import GET_PREFIX, KeyValueMachine
+from txraft.kv.store.entries import GET_PREFIX
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.state import State
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader

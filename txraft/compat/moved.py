@@ -18,11 +18,11 @@ _MOVES = {
     ("txraft", "txraft.util"): "clock histogram text watched",
     ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers",
     ("txraft.kv", "txraft.kv.store"): (
-        "access budget calls capacity commands containers costs deadlines decimals digest expiry fields garbage "
-        "glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "
-        "sorted_sets strings transactions values versions"
+        "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
+        "garbage glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "
+        "sorted_sets strings values versions"
     ),
-    ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service upkeep",
+    ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions upkeep",
     ("txraft.testing", "txraft.testing.world"): "clock cluster disk disk_files forker network server transfers writer",
     ("txraft.testing", "txraft.testing.faults"): (
         "damage forgeries snapshot_faults>snapshots rollbacks schedule profiles"
@@ -46,6 +46,15 @@ MOVED = {
 } | {"txraft.images": "txraft.interfaces"}
 """Today's path for each old one."""
 
+_SPLITS = {
+    "txraft.kv.access": "txraft.kv.server.auth",
+    "txraft.kv.commands": "txraft.kv.server.dispatch",
+    "txraft.kv.connection": "txraft.kv.store.commands",
+    "txraft.kv.machine": "txraft.kv.store.entries",
+    "txraft.kv.resp": "txraft.kv.server.parser txraft.kv.server.lines",
+}
+"""For an old path, the modules that have some of its names today. Only an import of the old path links them."""
+
 
 class Finder:
     """Imports an old path as today's module: both are one object. Python asks it only for paths without a file."""
@@ -58,6 +67,8 @@ class Finder:
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        if module.__name__ in _SPLITS:
+            also_has_names_of(MOVED[module.__name__], *_SPLITS[module.__name__].split())
 
 
 def also_has_names_of(module: str, *others: str) -> None:

@@ -9,7 +9,7 @@ from twisted.internet.endpoints import quoteStringArgument
 
 from txraft.config.values import PORT, YES_NO, Key, Kind, key, keys_of, milliseconds, size, unknown_key, whole
 from txraft.errors import ConfigError
-from txraft.kv.store.machine import MAX_OVERHEAD_BYTES
+from txraft.kv.store.entries import MAX_OVERHEAD_BYTES
 from txraft.net.addresses import format_address, interface_address, is_wildcard, parse_address
 
 

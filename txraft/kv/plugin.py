@@ -15,13 +15,12 @@ from zope.interface import implementer
 
 from txraft.errors import ConfigError
 from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin, ITextPlugin
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import (
-    KeyValueMachine,
+from txraft.kv.store.entries import (
     Op,
     Query,
     SetFlag,
     pack_append,
+    pack_fields,
     pack_increment,
     pack_keyed,
     pack_limit,
@@ -30,6 +29,7 @@ from txraft.kv.store.machine import (
     pack_set_with,
     pack_transaction,
 )
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import MAX_INTEGER
 from txraft.kv.store.versions import VERSION
 
@@ -59,10 +59,11 @@ class KeyValuePlugin:
         from twisted.internet.interfaces import IReactorTime
         from twisted.internet.threads import deferToThreadPool
 
-        from txraft.kv.server.connection import Context, Limits
+        from txraft.kv.server.connection import Context
         from txraft.kv.server.protocol import Bounds
         from txraft.kv.server.service import KeyValueFactory, KeyValueService
         from txraft.kv.server.upkeep import Upkeep
+        from txraft.kv.store.commands import Limits
         from txraft.node.logins import Logins
 
         parsed = self._parse(options)
@@ -96,10 +97,9 @@ class KeyValuePlugin:
 
     def command_from_text(self, text: str, options: dict[str, str]) -> bytes:
         """Return the command for `set KEY VALUE` or `del KEY`, as telnet clients type it."""
-        from txraft.kv.server.connection import Limits, WrongRequest
+        from txraft.kv.server.lines import INVALID
         from txraft.kv.server.protocol import parse_plain_line
-        from txraft.kv.store.commands import Kind
-        from txraft.kv.store.resp import INVALID
+        from txraft.kv.store.commands import Kind, Limits, WrongRequest
 
         parsed = self._parse(options)
         try:

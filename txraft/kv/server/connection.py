@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from txraft.kv.store.commands import Arguments, Limits
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.resp import RESP2, RESP3, Formats, Verbatim
 from txraft.kv.store.values import NOT_AN_INTEGER, SYNTAX_ERROR, Refused, Status, parse_integer, printable, wrong_arity
@@ -25,74 +25,13 @@ from txraft.sessions.users import ANYBODY, DEFAULT, User
 
 if TYPE_CHECKING:
     from txraft.kv.server.notifications import Notifier
-    from txraft.kv.store.transactions import Transaction
+    from txraft.kv.server.transactions import Transaction
     from txraft.node.logins import Logins
 
 REDIS_VERSION = b"7.0.0"
 """The version that clients see. They decide by it which commands they may use."""
 
-Arguments = Sequence[bytes]
 BAD_NAME = Refused(b"ERR Client names cannot contain spaces, newlines or special characters.")
-
-
-_DRAW_SEED = partial(os.urandom, 8)
-
-
-@attrs.frozen
-class Limits:
-    """
-    The longest key and the longest value that a client may use, in bytes.
-
-    `draw_seed` returns 8 random bytes. In a script, they are the same on every server. `user` says what scripts may do.
-    """
-
-    key_bytes: int
-    value_bytes: int
-    draw_seed: Callable[[], bytes] = _DRAW_SEED
-    user: User = ANYBODY
-
-
-class WrongRequest(Exception):
-    """A request that is wrong whatever the keys are. `reply` is the result that says so."""
-
-    def __init__(self, reply: Refused | Status) -> None:
-        super().__init__(reply)
-        self.reply = reply
-
-
-def check_key(limits: Limits, key: bytes) -> bytes:
-    """
-    Return `key`.
-
-    :raises WrongRequest: it is too long.
-    """
-    if len(key) > limits.key_bytes:
-        problem = b"ERR the key has %d bytes, but kv_max_key_bytes=%d" % (len(key), limits.key_bytes)
-        raise WrongRequest(Refused(problem))
-    return key
-
-
-def check_keys(limits: Limits, keys: Arguments) -> Arguments:
-    """
-    Return `keys`.
-
-    :raises WrongRequest: one of them is too long.
-    """
-    if max(map(len, keys), default=0) > limits.key_bytes:
-        check_key(limits, max(keys, key=len))
-    return keys
-
-
-def check_value(limits: Limits, value: bytes) -> bytes:
-    """
-    Return `value`.
-
-    :raises WrongRequest: it is too long.
-    """
-    if len(value) > limits.value_bytes:
-        problem = b"ERR the value has %d bytes, but kv_max_value_bytes=%d" % (len(value), limits.value_bytes)
-        raise WrongRequest(Refused(problem))
-    return value
 
 
 @attrs.define

@@ -17,13 +17,8 @@ from collections.abc import Callable
 
 import attrs
 
-from txraft.kv.server.connection import (
-    REDIS_VERSION,
-    Arguments,
-    Context,
-    Session,
-    unknown_subcommand,
-)
+from txraft.kv.server.connection import REDIS_VERSION, Context, Session, unknown_subcommand
+from txraft.kv.store.commands import Arguments
 from txraft.kv.store.glob import MAX_PATTERN_BYTES, glob_matcher
 from txraft.kv.store.resp import Verbatim
 from txraft.kv.store.values import NOT_AN_INTEGER, Refused, parse_integer, wrong_arity

@@ -17,17 +17,19 @@ from typing import TYPE_CHECKING, Protocol
 
 from twisted.python.failure import Failure
 
-from txraft.kv.server.connection import REFUSED_SUBSCRIBE, Arguments, Session, WrongRequest, check_key
+from txraft.kv.server.connection import REFUSED_SUBSCRIBE, Session
+from txraft.kv.server.transactions import InOrder
+from txraft.kv.store.access import KEYSPACE
+from txraft.kv.store.commands import Arguments, WrongRequest, check_key
+from txraft.kv.store.entries import Query
 from txraft.kv.store.glob import MAX_PATTERN_BYTES, glob_matcher
-from txraft.kv.store.machine import KeyValueMachine, Query
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.resp import RESP3, Formats, Raw
-from txraft.kv.store.transactions import InOrder
 from txraft.kv.store.values import Refused
 
 if TYPE_CHECKING:
     from txraft.kv.server.protocol import Turn
 
-KEYSPACE = b"__keyspace@0__:"
 KEYEVENT = b"__keyevent@0__:"
 
 MAX_CHANNELS = 10_000

@@ -43,16 +43,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.errors import CommandTooLarge, FatalError, Refusal
-from txraft.kv.server.connection import (
-    Limits,
-    Session,
-    WrongRequest,
-    blocked,
-    check_key,
-    check_value,
-    missing_command,
-)
-from txraft.kv.store.access import (
+from txraft.kv.server.auth import (
     NO_LOGIN_NOW,
     WRONG_PASSWORD,
     check,
@@ -61,34 +52,17 @@ from txraft.kv.store.access import (
     may_change_user,
     without_login,
 )
+from txraft.kv.server.connection import Session, blocked, missing_command
+from txraft.kv.server.dispatch import LOCAL, SCRIPTS_ARE_OFF, queue_command, unknown_command, wrong_count
+from txraft.kv.server.lines import INVALID, LINES
+from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline
+from txraft.kv.server.transactions import InOrder, is_script_query, pack_loads, sources_in
 from txraft.kv.store.calls import Steps
-from txraft.kv.store.commands import (
-    COMMANDS,
-    SCRIPTS_ARE_OFF,
-    Command,
-    Kind,
-    find_command,
-    queue_command,
-    unknown_command,
-    wrong_count,
-)
-from txraft.kv.store.fields import pack_fields
+from txraft.kv.store.commands import COMMANDS, Command, Kind, Limits, WrongRequest, check_key, check_value, find_command
+from txraft.kv.store.entries import GET_PREFIX, LAST_OP_OF_VERSION_1, Op, Query, SetFlag, pack_fields, pack_set_with
 from txraft.kv.store.lua_states import sha1_hex
-from txraft.kv.store.machine import GET_PREFIX, LAST_OP_OF_VERSION_1, Op, Query, SetFlag, pack_set_with
-from txraft.kv.store.resp import (
-    INVALID,
-    LINES,
-    BrokenStream,
-    Formats,
-    Raw,
-    Request,
-    RequestSplitter,
-    format_results,
-    simple_results,
-    split_inline,
-)
+from txraft.kv.store.resp import Formats, Raw, format_results, simple_results
 from txraft.kv.store.scripts import NAMES as SCRIPT_NAMES
-from txraft.kv.store.transactions import InOrder, is_script_query, pack_loads, sources_in
 from txraft.kv.store.values import Refused
 from txraft.net.tcp import tune, write_now
 from txraft.sessions.users import ANYBODY, User
@@ -658,7 +632,7 @@ class KeyValueProtocol(Protocol, TimeoutMixin):
         elif len(arguments) not in command.counts:
             self._reply(wrong_count(session, command, len(arguments)))
         elif command.kind is _LOCAL:
-            result = command.handler(session, arguments)
+            result = LOCAL[command.name](session, arguments)
             if isinstance(result, InOrder):
                 if not result.is_read or result.scripts:
                     self._check_versions()

@@ -8,7 +8,8 @@ from twisted.application.service import Service
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from txraft.errors import TxraftError
-from txraft.kv.store.machine import KeyValueMachine, pack_limit
+from txraft.kv.store.entries import pack_limit
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.reason import USUAL_WAIT_S, Reason
 
 INTERVAL_S = 0.1

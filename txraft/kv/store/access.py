@@ -11,28 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txraft.kv.server.connection import Session
-from txraft.kv.server.notifications import KEYSPACE
-from txraft.kv.store.commands import Command, Kind, find_command
-from txraft.kv.store.resp import Request
-from txraft.kv.store.values import Refused, parse_integer
-from txraft.sessions.users import DEFAULT, User
+from txraft.kv.store.commands import Command, Kind
+from txraft.kv.store.values import Refused
+from txraft.sessions.users import User
 
-NO_AUTH = Refused(b"NOAUTH Authentication required.")
-NO_HELLO = Refused(
-    b"NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> option "
-    b"can be used to authenticate the client and select the RESP protocol version at the same time"
-)
-WRONG_PASSWORD = Refused(b"WRONGPASS invalid username-password pair or user is disabled.")
+KEYSPACE = b"__keyspace@0__:"
+"""The channel with the changes of a key is this text, then the key."""
+
 NO_KEY = Refused(b"NOPERM this user has no permissions to access one of the keys used as arguments")
 NO_CHANNEL = Refused(b"NOPERM this user has no permissions to access one of the channels used as arguments")
-NO_LOGIN_NOW = Refused(b"ERR AUTH is not supported in a transaction, or with subscriptions")
-
-_EARLY = frozenset(
-    ("client", "cluster", "command", "config", "echo", "hello", "info", "ping", "quit", "role", "select")
-)
-"""A server answers these also before it knows the users, because they say how it is."""
-
 _SCRIPTS = ("eval", "eval_ro", "evalsha", "evalsha_ro")
 """A script needs no right to write. What it does is checked as it runs."""
 
@@ -84,52 +71,3 @@ def _literal(pattern: bytes) -> bytes:
         text.append(pattern[at])
         at += 1
     return bytes(text)
-
-
-def may_change_user(request: Request) -> bool:
-    """Return False if the client's user is certainly still the same after this request."""
-    return not isinstance(request, list) or request[0].upper() in (b"AUTH", b"HELLO", b"RESET")
-
-
-def login_of(arguments: Sequence[bytes]) -> tuple[str, bytes] | None:
-    """Return the user and the password if the request is a valid AUTH, or HELLO with AUTH. None: it is neither."""
-    name, found = arguments[0].upper(), None
-    if name == b"AUTH" and len(arguments) in (2, 3):
-        found = arguments[1:] if len(arguments) == 3 else [DEFAULT.encode(), arguments[1]]
-    elif name == b"HELLO" and len(arguments) > 4 and parse_integer(arguments[1]) in (2, 3):
-        at = _place_of_auth(arguments)
-        found = arguments[at + 1 : at + 3] if at else None
-    return (found[0].decode("utf-8", "replace"), found[1]) if found else None
-
-
-def without_login(arguments: Sequence[bytes]) -> list[bytes]:
-    """Return a HELLO with AUTH as one without."""
-    at = _place_of_auth(arguments)
-    return [*arguments[:at], *arguments[at + 3 :]]
-
-
-def _place_of_auth(arguments: Sequence[bytes]) -> int:
-    """Return where the option AUTH of HELLO is, or 0."""
-    at = 2
-    while at < len(arguments) and arguments[at].upper() == b"SETNAME":
-        at += 2
-    return at if arguments[at : at + 1] and arguments[at].upper() == b"AUTH" and at + 2 < len(arguments) else 0
-
-
-def is_early(arguments: Sequence[bytes]) -> bool:
-    """Return whether a server answers this request also before it knows the users."""
-    command = find_command(arguments[0])
-    return command is None or command.name in _EARLY
-
-
-def check(session: Session, arguments: Sequence[bytes]) -> Refused | None:
-    """Return why a client may not send this request now, or None if it may, or if the request is wrong anyway."""
-    command = find_command(arguments[0])
-    if command is None or len(arguments) not in command.counts or command.name in ("auth", "quit", "reset"):
-        return None
-    if session.user is None and command.name == "hello":
-        is_wrong = len(arguments) > 1 and parse_integer(arguments[1]) not in (2, 3)
-        return None if is_wrong else NO_HELLO
-    if session.user is None:
-        return NO_AUTH
-    return refusal(session.user, command, arguments)

@@ -3,7 +3,7 @@ The kind of command that most Redis commands are: a function, and a row in the t
 
 The log has the name and the arguments, as the client sent them. So a new command needs no format of its own. What a
 command does must never change, because servers carry out old logs again. The oldest commands, such as SET, are in
-`txraft.kv.store.machine` instead. They have a shorter format.
+`txraft.kv.store.entries` instead. They have a shorter format.
 """
 
 from __future__ import annotations

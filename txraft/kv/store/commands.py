@@ -1,59 +1,31 @@
 """
-The Redis commands. `COMMANDS` is the table of them.
+The table of Redis commands, and the functions that check a request and encode it for the state machine.
 
-A command that reads or changes keys is checked here, then encoded for the state machine. To add one, write a function
-that encodes it and a line in the table. If it needs a new `Op` or `Query`, add that to `txraft.kv.store.machine`.
-Commands about the connection are in `txraft.kv.server.connection`, and those about the server in
-`txraft.kv.server.info`. Most commands need none of this, because the state machine knows them by name, see
-`txraft.kv.store.calls`. Error messages that Redis has, too, are Redis's own.
+Most commands need no row here, because the state machine knows them by name, see `calls`. Those that a server answers
+alone have a row, and their function is in `txraft.kv.server.dispatch`. Errors that Redis has, too, have Redis's text.
 
-Scripts use this table, too, on every server. So a change of a command needs a new version of the state machine, see
-`txraft.kv.store.scripts`.
+Scripts use this table on every server. So a new row needs a new version of the state machine as its `since`, even if
+scripts may not call the command: their error for an unknown command is another one.
 """
 
 from __future__ import annotations
 
-import re
+import os
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Any
+from functools import partial
 
 import attrs
 
-from txraft.kv.server.connection import (
-    WRONG_DATABASE,
-    Arguments,
-    Limits,
-    Session,
-    WrongRequest,
-    acl,
-    auth,
-    check_key,
-    check_keys,
-    check_value,
-    client,
-    echo,
-    hello,
-    missing_command,
-    ping,
-    quit_,
-    reset,
-    select,
-    unknown_subcommand,
-)
-from txraft.kv.server.info import cluster, config, info, mode_of_cluster_clients, role, time_, wait
-from txraft.kv.server.notifications import psubscribe, punsubscribe, subscribe, unsubscribe
 from txraft.kv.store import expiry, hashes, objects, scripts, sets, sorted_sets, strings
 from txraft.kv.store.calls import COUNTED_KEYS, Access, Call, CallRefused, Given, check_cursor, counts_of
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.glob import MAX_PATTERN_BYTES
-from txraft.kv.store.machine import (
+from txraft.kv.store.entries import (
     GET_PREFIX,
-    KeyValueMachine,
     Op,
     Query,
     SetFlag,
     pack_append,
+    pack_fields,
     pack_increment,
     pack_keyed,
     pack_scan,
@@ -61,7 +33,7 @@ from txraft.kv.store.machine import (
     pack_set_expiring,
     pack_set_with,
 )
-from txraft.kv.store.transactions import Transaction, discard, exec_, is_script_query, multi, sources_in, unwatch, watch
+from txraft.kv.store.glob import MAX_PATTERN_BYTES
 from txraft.kv.store.values import (
     MIN_INTEGER,
     NOT_AN_INTEGER,
@@ -69,17 +41,77 @@ from txraft.kv.store.values import (
     Refused,
     Status,
     parse_integer,
-    printable,
     wrong_arity,
 )
 from txraft.kv.store.versions import VERSION
+from txraft.sessions.users import ANYBODY, User
+
+Arguments = Sequence[bytes]
 
 _MAX_COUNT = 2**32 - 1
 
-SCRIPTS_ARE_OFF = Refused(b"ERR scripts are switched off on this server (kv_scripts=no)")
-
 MAX_ARGUMENTS = 20_001
 """The most arguments of a command, including its name. More would take longer than the time between two heartbeats."""
+
+
+_DRAW_SEED = partial(os.urandom, 8)
+
+
+@attrs.frozen
+class Limits:
+    """
+    The longest key and the longest value that a client may use, in bytes.
+
+    `draw_seed` returns 8 random bytes. In a script, they are the same on every server. `user` says what scripts may do.
+    """
+
+    key_bytes: int
+    value_bytes: int
+    draw_seed: Callable[[], bytes] = _DRAW_SEED
+    user: User = ANYBODY
+
+
+class WrongRequest(Exception):
+    """A request that is wrong whatever the keys are. `reply` is the result that says so."""
+
+    def __init__(self, reply: Refused | Status) -> None:
+        super().__init__(reply)
+        self.reply = reply
+
+
+def check_key(limits: Limits, key: bytes) -> bytes:
+    """
+    Return `key`.
+
+    :raises WrongRequest: it is too long.
+    """
+    if len(key) > limits.key_bytes:
+        problem = b"ERR the key has %d bytes, but kv_max_key_bytes=%d" % (len(key), limits.key_bytes)
+        raise WrongRequest(Refused(problem))
+    return key
+
+
+def check_keys(limits: Limits, keys: Arguments) -> Arguments:
+    """
+    Return `keys`.
+
+    :raises WrongRequest: one of them is too long.
+    """
+    if max(map(len, keys), default=0) > limits.key_bytes:
+        check_key(limits, max(keys, key=len))
+    return keys
+
+
+def check_value(limits: Limits, value: bytes) -> bytes:
+    """
+    Return `value`.
+
+    :raises WrongRequest: it is too long.
+    """
+    if len(value) > limits.value_bytes:
+        problem = b"ERR the value has %d bytes, but kv_max_value_bytes=%d" % (len(value), limits.value_bytes)
+        raise WrongRequest(Refused(problem))
+    return value
 
 
 class Kind(Enum):
@@ -97,22 +129,26 @@ class Kind(Enum):
     """Proposed when all earlier requests of the connection are answered. See `InOrder`."""
 
 
+def _not_encoded(limits: Limits, arguments: Arguments) -> bytes:
+    raise TypeError(f"{arguments[0]!r} is a local command, which never reaches the state machine")
+
+
 @attrs.frozen
 class Command:
     """
     One Redis command.
 
     `arity` is the number of arguments, including the name. As in Redis, -3 means 3 or more. `keys` says which arguments
-    are keys, as (first, last, step), like the answer to COMMAND. For a local command, `handler(session, arguments)`
-    returns the result. For others, `handler(limits, arguments)` returns the bytes for the state machine, or raises
-    `WrongRequest`. `arguments` always include the name. `counts` has the valid numbers of arguments. `since`
-    is the first version of the machine in which scripts know the command.
+    are keys, as (first, last, step), like the answer to COMMAND. Unless the command is local,
+    `handler(limits, arguments)` returns the bytes for the state machine, or raises `WrongRequest`. `arguments` always
+    include the name. `counts` has the valid numbers of arguments. `since` is the first version of the machine in which
+    scripts know the command.
     """
 
     name: str
     arity: int
     kind: Kind
-    handler: Callable[[Any, Arguments], Any]
+    handler: Callable[[Limits, Arguments], bytes] = _not_encoded
     keys: tuple[int, int, int] = (0, 0, 0)
     since: int = 2
     counts: range = attrs.field(init=False)
@@ -134,105 +170,6 @@ def find_command(name: bytes, version: int = VERSION) -> Command | None:
     """Return the command with this name, or None if that version lacks it. Upper and lower case are the same."""
     command = COMMANDS.get(name) or COMMANDS.get(name.upper())
     return command if command is not None and command.since <= version else None
-
-
-def wrong_count(session: Session, command: Command, count: int) -> Refused:
-    """Return the error for a number of arguments that isn't in `command.counts`."""
-    if command.name == "select":
-        session.block = WRONG_DATABASE
-    if command.name == "exec":
-        session.transaction, session.watched = None, {}
-        return Refused(b"EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
-    if count <= MAX_ARGUMENTS:
-        return wrong_arity(command.name)
-    return Refused(
-        b"ERR %b with %d arguments is too long; use several requests of at most %d"
-        % (command.name.upper().encode(), count - 1, MAX_ARGUMENTS - 1)
-    )
-
-
-def unknown_command(arguments: Arguments) -> Refused:
-    """Return Redis's error for an unknown command. Like Redis, it shows at most about 128 bytes of the arguments."""
-    shown = b""
-    for argument in arguments[1:]:
-        if len(shown) >= 128:
-            break
-        shown += b"'%b' " % printable(argument[: 128 - len(shown)])
-    name = printable(arguments[0][:128])
-    return Refused(b"ERR unknown command '%b', with args beginning with: %b" % (name, shown))
-
-
-def queue_command(session: Session, arguments: Arguments) -> object:
-    """Return the reply to a command after MULTI, or None if it must be carried out now, such as EXEC."""
-    transaction, command = session.transaction, find_command(arguments[0])
-    assert transaction is not None
-    if command is None:
-        transaction.is_broken = True
-        return missing_command(session, arguments[0]) or unknown_command(arguments)
-    if len(arguments) not in command.counts:
-        transaction.is_broken = True
-        return wrong_count(session, command, len(arguments))
-    if command.name in ("multi", "exec", "discard", "watch", "quit", "reset"):
-        return None
-    if command.name.endswith("subscribe"):
-        transaction.is_broken = True
-        return Refused(b"ERR %b is not supported in a transaction" % arguments[0].upper())
-    if command.kind is Kind.SEARCH:
-        transaction.is_broken = True
-        return Refused(b"ERR %b may take long, so it is not supported in a transaction" % arguments[0].upper())
-    refused = (_queue_local if command.kind is Kind.LOCAL else _queue_request)(session, transaction, command, arguments)
-    transaction.is_broken |= refused is not None
-    return refused or Status(b"QUEUED")
-
-
-def _queue_local(session: Session, transaction: Transaction, command: Command, arguments: Arguments) -> object:
-    """Queue a command that this server answers alone. Return the error if it aborts the transaction."""
-    draft = transaction.draft = transaction.draft or attrs.evolve(session)
-    result = command.handler(draft, arguments)
-    if command.name == "command" and len(arguments) > 1:
-        result = result()
-    if draft.block is not None or draft.is_closing:
-        session.block, session.is_closing = draft.block, draft.is_closing
-        return result
-    if _is_about_subcommand(result):
-        return result
-    transaction.add_result(result)
-    return None
-
-
-_EMPTY_MACHINE = KeyValueMachine()
-_EMPTY_MACHINE.apply(1, [bytes([Op.UPGRADE, VERSION])], 0)
-
-
-def _queue_request(session: Session, transaction: Transaction, command: Command, arguments: Arguments) -> object:
-    """Queue a command for the state machine. Return the error if it aborts the transaction."""
-    name, user = command.name, session.limits.user
-    if name in scripts.NAMES and not session.context.allows_scripts:
-        return SCRIPTS_ARE_OFF
-    if name == "script" and (refused := scripts.wrong_subcommand(arguments[1:])):
-        return refused
-    try:
-        request = command.handler(session.limits, arguments)
-    except WrongRequest as error:
-        # In Redis, too, a wrong argument only fails its own command.
-        transaction.add_result(error.reply)
-        return None
-    if name in ("memory", "object") and _is_about_subcommand(result := _EMPTY_MACHINE.query(request)):
-        return result
-    # For a user that may only read, not even SCRIPT LOAD takes the transaction's scripts into the log.
-    if is_script_query(user, name) or (name == "script" and not user.may_write):
-        transaction.add_script(request, sources_in(name, arguments))
-    else:
-        transaction.add_request(command.kind is Kind.WRITE, request)
-    return None
-
-
-def _is_about_subcommand(result: object) -> bool:
-    """Return whether `result` is the error for an unknown subcommand, or for its number of arguments."""
-    return isinstance(result, Refused) and _SUBCOMMAND_ERROR.match(result.text) is not None
-
-
-_SUBCOMMAND_ERROR = re.compile(rb"ERR (?:unknown subcommand|wrong number of arguments for '\w+\|)")
 
 
 def _integer(text: bytes) -> int:
@@ -407,121 +344,66 @@ def _command_of(call: Call) -> Command:
     return Command(call.name, call.arity, kind, encode, call.keys, call.since)
 
 
-def _command(session: Session, arguments: Arguments) -> object:
-    return lambda: _describe_table(arguments)
-
-
-def _describe_table(arguments: Arguments) -> object:
-    """COMMAND [COUNT | LIST | DOCS [name...] | INFO [name...] | GETKEYS command [argument...]]."""
-    if len(arguments) == 1:
-        return [_described(command) for command in _TABLE]
-    subcommand, names = arguments[1].upper(), arguments[2:]
-    if subcommand == b"GETKEYS":
-        return _keys_of_request(names) if len(names) > 1 else wrong_arity("command|getkeys")
-    if subcommand == b"INFO":
-        wanted = map(find_command, names) if names else _TABLE
-        return [_described(command) if command else None for command in wanted]
-    if subcommand == b"DOCS":
-        found = map(find_command, names) if names else _TABLE
-        return {command.name.encode(): {b"group": b"txraft"} for command in found if command}
-    if subcommand not in (b"COUNT", b"LIST"):
-        return unknown_subcommand(arguments)
-    if names:
-        return wrong_arity(f"command|{subcommand.decode().lower()}")
-    return len(_TABLE) if subcommand == b"COUNT" else [command.name.encode() for command in _TABLE]
-
-
-def _keys_of_request(arguments: Arguments) -> object:
-    command = find_command(arguments[0])
-    if command is None:
-        return Refused(b"ERR Invalid command specified")
-    is_script = command.name.startswith("eval")
-    if not command.keys[0] and not is_script:
-        return Refused(b"ERR The command has no key arguments")
-    if len(arguments) not in command.counts:
-        return Refused(b"ERR Invalid number of arguments specified for command")
-    if is_script:
-        count = parse_integer(arguments[2]) or 0
-        return list(arguments[3 : 3 + count]) if 0 <= count <= len(arguments) - 3 else []
-    return list(command.keys_in(arguments)) or Refused(b"ERR Invalid arguments specified for command")
-
-
-def _described(command: Command) -> Sequence[object]:
-    flags = _FLAGS[command.kind]
-    keys = command.keys
-    if keys == COUNTED_KEYS:
-        flags, keys = [*flags, b"movablekeys"], (0, 0, 0)
-    words = [Status(flag) for flag in flags]
-    return [command.name.encode(), command.arity, words, *keys, [], [], [], []]
-
-
-_FLAGS = {
-    Kind.WRITE: [b"write", b"denyoom"],
-    Kind.READ: [b"readonly"],
-    Kind.SEARCH: [b"readonly"],
-    Kind.LOCAL: [b"fast"],
-}
-
 _ONE_KEY = (1, 1, 1)
 _ALL_KEYS = (1, -1, 1)
 
-_TABLE = (
-    Command("acl", -2, Kind.LOCAL, acl),
+TABLE = (
+    Command("acl", -2, Kind.LOCAL),
     Command("append", 3, Kind.WRITE, _append, _ONE_KEY),
-    Command("asking", 1, Kind.LOCAL, mode_of_cluster_clients),
-    Command("auth", -2, Kind.LOCAL, auth),
-    Command("client", -2, Kind.LOCAL, client),
-    Command("cluster", -2, Kind.LOCAL, cluster),
-    Command("command", -1, Kind.LOCAL, _command),
-    Command("config", -2, Kind.LOCAL, config),
+    Command("asking", 1, Kind.LOCAL),
+    Command("auth", -2, Kind.LOCAL),
+    Command("client", -2, Kind.LOCAL),
+    Command("cluster", -2, Kind.LOCAL),
+    Command("command", -1, Kind.LOCAL),
+    Command("config", -2, Kind.LOCAL),
     Command("dbsize", 1, Kind.READ, _size),
     Command("decr", 2, Kind.WRITE, _decrement, _ONE_KEY),
     Command("decrby", 3, Kind.WRITE, _decrement_by, _ONE_KEY),
     Command("del", -2, Kind.WRITE, _of_keys(Op.DELETE), _ALL_KEYS),
-    Command("discard", 1, Kind.LOCAL, discard),
-    Command("echo", 2, Kind.LOCAL, echo),
-    Command("exec", 1, Kind.LOCAL, exec_),
+    Command("discard", 1, Kind.LOCAL),
+    Command("echo", 2, Kind.LOCAL),
+    Command("exec", 1, Kind.LOCAL),
     Command("exists", -2, Kind.READ, _of_keys(Query.EXISTS), _ALL_KEYS),
     Command("flushall", -1, Kind.WRITE, _flush),
     Command("flushdb", -1, Kind.WRITE, _flush),
     Command("get", 2, Kind.READ, _get, _ONE_KEY),
-    Command("hello", -1, Kind.LOCAL, hello),
+    Command("hello", -1, Kind.LOCAL),
     Command("incr", 2, Kind.WRITE, _increment, _ONE_KEY),
     Command("incrby", 3, Kind.WRITE, _increment_by, _ONE_KEY),
-    Command("info", -1, Kind.LOCAL, info),
+    Command("info", -1, Kind.LOCAL),
     Command("keys", 2, Kind.SEARCH, _keys),
     Command("mget", -2, Kind.READ, _of_keys(Query.GET_MANY), _ALL_KEYS),
     Command("mset", -3, Kind.WRITE, _mset, (1, -1, 2)),
-    Command("multi", 1, Kind.LOCAL, multi),
-    Command("ping", -1, Kind.LOCAL, ping),
+    Command("multi", 1, Kind.LOCAL),
+    Command("ping", -1, Kind.LOCAL),
     Command("psetex", 4, Kind.WRITE, _setex(expiry.PSETEX, b"PX"), _ONE_KEY),
-    Command("psubscribe", -2, Kind.LOCAL, psubscribe),
-    Command("punsubscribe", -1, Kind.LOCAL, punsubscribe),
-    Command("quit", -1, Kind.LOCAL, quit_),
-    Command("readonly", 1, Kind.LOCAL, mode_of_cluster_clients),
-    Command("readwrite", 1, Kind.LOCAL, mode_of_cluster_clients),
-    Command("reset", 1, Kind.LOCAL, reset),
-    Command("role", 1, Kind.LOCAL, role),
+    Command("psubscribe", -2, Kind.LOCAL),
+    Command("punsubscribe", -1, Kind.LOCAL),
+    Command("quit", -1, Kind.LOCAL),
+    Command("readonly", 1, Kind.LOCAL),
+    Command("readwrite", 1, Kind.LOCAL),
+    Command("reset", 1, Kind.LOCAL),
+    Command("role", 1, Kind.LOCAL),
     Command("scan", -2, Kind.SEARCH, _scan),
-    Command("select", 2, Kind.LOCAL, select),
+    Command("select", 2, Kind.LOCAL),
     Command("set", -3, Kind.WRITE, _set, _ONE_KEY),
     Command("setex", 4, Kind.WRITE, _setex(expiry.SETEX, b"EX"), _ONE_KEY),
     Command("setnx", 3, Kind.WRITE, _setnx, _ONE_KEY),
     Command("strlen", 2, Kind.READ, _of_key(Query.LENGTH), _ONE_KEY),
-    Command("subscribe", -2, Kind.LOCAL, subscribe),
-    Command("time", 1, Kind.LOCAL, time_),
+    Command("subscribe", -2, Kind.LOCAL),
+    Command("time", 1, Kind.LOCAL),
     Command("touch", -2, Kind.READ, _of_keys(Query.EXISTS), _ALL_KEYS),
     Command("type", 2, Kind.READ, _of_key(Query.TYPE), _ONE_KEY),
     Command("unlink", -2, Kind.WRITE, _of_keys(Op.DELETE), _ALL_KEYS),
-    Command("unsubscribe", -1, Kind.LOCAL, unsubscribe),
-    Command("unwatch", 1, Kind.LOCAL, unwatch),
-    Command("wait", 3, Kind.LOCAL, wait),
-    Command("watch", -2, Kind.LOCAL, watch, _ALL_KEYS),
+    Command("unsubscribe", -1, Kind.LOCAL),
+    Command("unwatch", 1, Kind.LOCAL),
+    Command("wait", 3, Kind.LOCAL),
+    Command("watch", -2, Kind.LOCAL, keys=_ALL_KEYS),
     *map(_command_of, (*expiry.CALLS, *hashes.CALLS, *objects.CALLS, *scripts.CALLS, *sets.CALLS)),
     *map(_command_of, (*sorted_sets.CALLS, *strings.CALLS)),
 )
 
 # Clients send either all upper or all lower case. With both in the table, one lookup finds the command.
 COMMANDS: dict[bytes, Command] = {
-    name: command for command in _TABLE for name in (command.name.upper().encode(), command.name.encode())
+    name: command for command in TABLE for name in (command.name.upper().encode(), command.name.encode())
 }

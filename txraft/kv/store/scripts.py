@@ -21,7 +21,7 @@ from txraft.kv.store.budget import Budget, OverBudget
 from txraft.kv.store.calls import Access, Call, CallRefused, Given, integer
 from txraft.kv.store.capacity import OUT_OF_MEMORY, hard_limit
 from txraft.kv.store.costs import PRICED, Forecast, reply_cost, search_work
-from txraft.kv.store.fields import CorruptCommand
+from txraft.kv.store.entries import CorruptCommand
 from txraft.kv.store.interpreter import Interpreter
 from txraft.kv.store.lua_states import sha1_hex
 from txraft.kv.store.values import Keyspace, Refused, Status, printable, wrong_arity
@@ -85,15 +85,14 @@ class _Commands:
     """The commands of one script, with the rights of its user."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool) -> None:
-        # These import the machine, which imports this module.
-        from txraft.kv.server import connection
+        # The table of commands imports this module.
         from txraft.kv.store import access, commands
 
-        self._access, self._commands, self._connection = access, commands, connection
+        self._access, self._commands = access, commands
         try:
             key_bytes, value_bytes, seed, *rights = context.split()
             draw = random.Random(int(seed, 16)).randbytes
-            self._limits = connection.Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
+            self._limits = commands.Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
         except ValueError as error:
             raise CorruptCommand("not the context of a script") from error
         self._keys = keys
@@ -124,7 +123,7 @@ class _Commands:
     def _allowed_result(self, command: Command, is_write: bool, arguments: Sequence[bytes]) -> object:
         try:
             request = command.handler(self._limits, arguments)
-        except self._connection.WrongRequest as error:
+        except self._commands.WrongRequest as error:
             return error.reply
         return self._execute(command, is_write, request)
 

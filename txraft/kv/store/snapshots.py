@@ -21,7 +21,7 @@ from zope.interface import implementer
 from txraft.interfaces import IRestoring
 from txraft.kv.store.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.store.deadlines import Clock, Deadlines
-from txraft.kv.store.fields import pack_fields, unpack_fields
+from txraft.kv.store.entries import pack_fields, unpack_fields
 from txraft.kv.store.values import KEY_BYTES
 from txraft.kv.store.versions import check_version
 

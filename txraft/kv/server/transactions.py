@@ -3,7 +3,7 @@ Transactions: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 After MULTI, the server keeps the commands of the connection. EXEC makes one entry of the log of them, so that every
 server carries out all of them or none. If they only read, EXEC makes one query instead. `queue_command` in
-`txraft.kv.store.commands` takes the commands in between.
+`txraft.kv.server.dispatch` takes the commands in between.
 
 WATCH is an entry of the log, too. From then on, all servers note whether the key changes, see `Keyspace`.
 """
@@ -16,9 +16,9 @@ from typing import Any
 import attrs
 from twisted.python.failure import Failure
 
-from txraft.kv.server.connection import Arguments, Session, WrongRequest, check_keys
-from txraft.kv.store.fields import pack_fields
-from txraft.kv.store.machine import Op, Query, pack_transaction
+from txraft.kv.server.connection import Session
+from txraft.kv.store.commands import Arguments, WrongRequest, check_keys
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_transaction
 from txraft.kv.store.values import MAX_WATCHED, Refused
 from txraft.sessions.users import User
 

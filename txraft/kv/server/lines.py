@@ -1,0 +1,38 @@
+"""The replies to plain lines such as `get key`, which are raftcore's protocol."""
+
+from __future__ import annotations
+
+from txraft.errors import NotLeader
+from txraft.kv.store.resp import Formats, Raw, explained, one_line
+from txraft.kv.store.values import Refused, Status
+
+INVALID = Status(b"INVALID_FOMRAT")
+"""Spelt as in raftcore, whose clients expect it."""
+
+
+def _value_line(value: bytes) -> bytes:
+    """Return one line, whatever the value is. A value with line breaks is quoted, as `split_inline` reads it."""
+    if b"\n" not in value and b"\r" not in value:
+        return b"OK %b\r\n" % value
+    for plain, escaped in ((b"\\", b"\\\\"), (b'"', b'\\"'), (b"\r", b"\\r"), (b"\n", b"\\n")):
+        value = value.replace(plain, escaped)
+    return b'OK "%b"\r\n' % value
+
+
+def line_failure(error: Exception) -> bytes:
+    """Return the reply to a plain line that failed."""
+    if isinstance(error, NotLeader):
+        return b"NOT_LEADER %b\r\n" % one_line(error.client_address)
+    return b"ERROR %b\r\n" % one_line(explained(error) or "this server is stopping")
+
+
+LINES: Formats = {
+    bytes: _value_line,
+    type(None): lambda value: b"OK null\r\n",
+    # The reply to `del` has no count.
+    int: lambda value: b"OK \r\n",
+    Status: lambda value: value.text + b"\r\n",
+    Refused: lambda value: b"ERROR %b\r\n" % value.text.removeprefix(b"ERR "),
+    Raw: lambda value: value.text,
+    Exception: line_failure,
+}

@@ -1,0 +1,240 @@
+"""
+The format of entries: commands and queries as bytes.
+
+The first byte is the `Op` or the `Query`. Most continue with *fields*, each after its length as a big-endian uint32.
+Others have one field, the key, and a *rest* up to the end. Commands are in the log on disk, so their format must never
+change. Every `unpack_*` function returns a value or raises `CorruptCommand`, for any bytes.
+
+Most commands are a `CALL`: a name and arguments, see `txraft.kv.store.calls`. Those with a format of their own are
+older or more frequent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import IntEnum, IntFlag
+from itertools import chain
+from struct import Struct
+
+from txraft.kv.store.values import MAX_INTEGER
+
+_LENGTH = Struct(">I")
+_INCREMENT = Struct(">q")
+_SCAN = Struct(">QI")
+_HEAD = Struct(">BI")
+_INDEX = Struct(">Q")
+
+
+class Op(IntEnum):
+    """First byte of a command. These numbers are in the log on disk."""
+
+    SET = 1  # key, rest = value
+    SET_WITH = 2  # key, rest = one byte of SetFlag, then the value
+    SET_NEW = 3  # key, rest = value
+    SET_MANY = 4  # fields: key, value, key, value...
+    DELETE = 5  # fields: keys
+    INCREMENT = 6  # key, rest = int64
+    APPEND = 7  # key, rest = uint32, the longest value allowed, then the bytes to append
+    FLUSH = 8  # nothing
+    CALL = 9  # fields: name, arguments
+    WATCH = 10  # fields: keys
+    TRANSACTION = 11  # fields: see `pack_transaction`
+    UPGRADE = 12  # one byte: the version of the machine that is in force from now on
+    SET_EXPIRING = 13  # key, rest = uint64, after how many ms the key expires, then the value
+    LIMIT = 14  # uint64: `kv_max_state_bytes` from now on; 0 is no limit
+
+
+LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
+"""Servers with version 1 of the machine skip later commands. So all do until version 2 is in force, see `upgrade`."""
+
+
+class SetFlag(IntFlag):
+    """Options of SET_WITH. These numbers are in the log on disk."""
+
+    IF_ABSENT = 1
+    IF_PRESENT = 2
+    RETURN_OLD = 4
+
+
+class Query(IntEnum):
+    """First byte of a query. Queries are in the log only within a `TRANSACTION`, which has GET to CALL except SCAN."""
+
+    GET = 1  # the rest is the key
+    GET_MANY = 2  # fields: keys
+    EXISTS = 3  # fields: keys
+    LENGTH = 4  # the rest is the key
+    TYPE = 5  # the rest is the key
+    SIZE = 6  # nothing
+    KEYS = 7  # the rest is the pattern
+    SCAN = 8  # uint64 cursor, uint32 count, fields: pattern, type or nothing
+    CALL = 9  # fields: name, arguments
+    TRANSACTION = 10  # as `Op.TRANSACTION`. Its only commands are scripts, which may not write
+    SCRIPT = 11  # the rest is the command of a script, which may not write
+
+
+GET_PREFIX = bytes([Query.GET])
+
+
+class CorruptCommand(ValueError):
+    """Bytes that aren't a command or query of this version."""
+
+
+def pack_fields(op: int, fields: Sequence[bytes]) -> bytes:
+    """Return a command or query of any number of fields."""
+    lengths = map(_LENGTH.pack, map(len, fields))
+    return bytes([op]) + b"".join(chain.from_iterable(zip(lengths, fields, strict=True)))
+
+
+def unpack_fields(command: bytes) -> list[bytes]:
+    """Return the fields after the first byte."""
+    fields = []
+    unpack = _LENGTH.unpack_from
+    start, end = 1, len(command)
+    while start < end:
+        if start + 4 > end:
+            raise CorruptCommand("cut in a length")
+        stop = start + 4 + unpack(command, start)[0]
+        if stop > end:
+            raise CorruptCommand("a field is longer than the command")
+        fields.append(command[start + 4 : stop])
+        start = stop
+    return fields
+
+
+def pack_keyed(op: Op, key: bytes, rest: bytes) -> bytes:
+    """Return a command of one key and a rest."""
+    return _HEAD.pack(op, len(key)) + key + rest
+
+
+MAX_OVERHEAD_BYTES = 9
+"""The most that a command adds to the length of one key and one value."""
+
+
+def pack_set(key: bytes, value: bytes) -> bytes:
+    """Return a SET command. It is the most frequent one, so this is `pack_keyed` without the call."""
+    return _HEAD.pack(1, len(key)) + key + value
+
+
+def unpack_keyed(command: bytes) -> tuple[bytes, bytes]:
+    """Return (key, rest)."""
+    if len(command) < 5:
+        raise CorruptCommand("too short")
+    stop = 5 + _LENGTH.unpack_from(command, 1)[0]
+    if stop > len(command):
+        raise CorruptCommand("the key is longer than the command")
+    return command[5:stop], command[stop:]
+
+
+def pack_set_with(key: bytes, value: bytes, flags: SetFlag) -> bytes:
+    """Return a SET command with options."""
+    return pack_keyed(Op.SET_WITH, key, bytes([flags]) + value)
+
+
+def pack_set_expiring(key: bytes, value: bytes, expires_ms: int) -> bytes:
+    """Return a SET command for a key that expires after this time, which must be at least 1."""
+    return pack_keyed(Op.SET_EXPIRING, key, _INDEX.pack(expires_ms) + value)
+
+
+def unpack_set_expiring(command: bytes) -> tuple[bytes, bytes, int]:
+    """Return (key, value, time in ms)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) < _INDEX.size:
+        raise CorruptCommand("the time is missing")
+    [expires_ms] = _INDEX.unpack_from(rest)
+    if not 0 < expires_ms <= MAX_INTEGER:
+        raise CorruptCommand("the time is out of range")
+    return key, rest[_INDEX.size :], expires_ms
+
+
+def unpack_set_with(command: bytes) -> tuple[bytes, bytes, SetFlag]:
+    """Return (key, value, flags)."""
+    key, rest = unpack_keyed(command)
+    if not rest or rest[0] > 7:
+        raise CorruptCommand("flags missing or unknown")
+    return key, rest[1:], SetFlag(rest[0])
+
+
+def pack_increment(key: bytes, amount: int) -> bytes:
+    """Return a command that adds `amount`, a signed 64-bit integer."""
+    return pack_keyed(Op.INCREMENT, key, _INCREMENT.pack(amount))
+
+
+def unpack_increment(command: bytes) -> tuple[bytes, int]:
+    """Return (key, amount)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) != _INCREMENT.size:
+        raise CorruptCommand("an increment has 8 bytes")
+    return key, _INCREMENT.unpack(rest)[0]
+
+
+def pack_append(key: bytes, addition: bytes, max_value_bytes: int) -> bytes:
+    """
+    Return an APPEND command.
+
+    It contains the limit, so that all servers decide the same, even if their configurations differ.
+    """
+    return pack_keyed(Op.APPEND, key, _LENGTH.pack(max_value_bytes) + addition)
+
+
+def unpack_append(command: bytes) -> tuple[bytes, bytes, int]:
+    """Return (key, addition, longest value allowed)."""
+    key, rest = unpack_keyed(command)
+    if len(rest) < _LENGTH.size:
+        raise CorruptCommand("the limit is missing")
+    return key, rest[_LENGTH.size :], _LENGTH.unpack_from(rest)[0]
+
+
+def pack_limit(max_bytes: int) -> bytes:
+    """Return a command that sets the limit of the state. 0 is no limit."""
+    return bytes([Op.LIMIT]) + _INDEX.pack(max_bytes)
+
+
+def unpack_limit(command: bytes) -> int:
+    """Return the limit of the state."""
+    if len(command) != 1 + _INDEX.size:
+        raise CorruptCommand("a limit has 8 bytes")
+    return int.from_bytes(command[1:])
+
+
+def pack_scan(cursor: int, count: int, pattern: bytes, kind: bytes = b"") -> bytes:
+    """Return a SCAN query. `cursor` is a uint64, and `count` a uint32. An empty `kind` means all types."""
+    return bytes([Query.SCAN]) + _SCAN.pack(cursor, count) + pack_fields(Query.SCAN, [pattern, kind])
+
+
+def unpack_scan(request: bytes) -> tuple[int, int, bytes, bytes]:
+    """Return (cursor, count, pattern, kind)."""
+    if len(request) < 1 + _SCAN.size:
+        raise CorruptCommand("too short")
+    cursor, count = _SCAN.unpack_from(request, 1)
+    fields = unpack_fields(request[1 + _SCAN.size :])
+    if len(fields) != 2:
+        raise CorruptCommand("pattern or type is missing")
+    return cursor, count, fields[0], fields[1]
+
+
+_WATCHED, _COMMAND, _QUERY = b"!", b"c", b"q"
+
+
+def pack_transaction(watched: Mapping[bytes, int], requests: Sequence[tuple[bool, bytes]]) -> bytes:
+    """
+    Return a command that carries out `requests` if no watched key has changed.
+
+    :param watched: the keys, and the result of the WATCH command of each.
+    :param requests: pairs of whether it is a command, and the command or query.
+    """
+    conditions = [_WATCHED + _INDEX.pack(index) + key for key, index in watched.items()]
+    return pack_fields(
+        Op.TRANSACTION, conditions + [(_COMMAND if is_command else _QUERY) + data for is_command, data in requests]
+    )
+
+
+def unpack_transaction(command: bytes) -> tuple[list[tuple[bytes, int]], list[tuple[bool, bytes]]]:
+    """Return the watched keys with their indexes, and the requests."""
+    watched, requests = [], []
+    for field in unpack_fields(command):
+        tag, data = field[:1], field[1:]
+        if tag == _WATCHED:
+            watched.append((data[_INDEX.size :], int.from_bytes(data[: _INDEX.size])))
+        else:
+            requests.append((tag == _COMMAND, data))
+    return watched, requests
