@@ -27,8 +27,8 @@ RULES = {
     "formats.framing": "",
     "sessions": "compat.moved errors",
     "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
-    "net": "__version__ core.cluster_id core.levels core.machine_id core.membership core.messages errors formats "
-    "seams util",
+    "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
+    "errors formats seams util",
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors interfaces seams sessions util",
     "node.forking": "errors",

@@ -16,15 +16,11 @@ from txraft.core.membership import Contact
 from txraft.errors import ProtocolError
 from txraft.formats.codec import decode_hello, encode_message
 from txraft.formats.framing import Splitter, frame
+from txraft.net.accepting import MAX_PENDING_HANDSHAKES, MAX_UNFINISHED_MESSAGES
 from txraft.net.connections import CONNECT_S, HANDSHAKE_S, STABLE_S, LinkLogger
+from txraft.net.dialling import SILENCE_S, Peer
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_STRANGERS, Registry
-from txraft.net.peers import (
-    MAX_PENDING_HANDSHAKES,
-    MAX_UNFINISHED_MESSAGES,
-    MIN_HANDSHAKE_S,
-    SILENCE_S,
-    Peer,
-)
+from txraft.net.peers import MIN_HANDSHAKE_S
 
 GOOD_HELLO = hello_frame("s1", "s2")
 VOTE = frame(encode_message(vote(5)))

@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.protocol import Factory, Protocol
 
 from tests.support.memory_links import Network, Server, hello_frame, pair, vote
-from txraft.net.peers import SILENCE_S
+from txraft.net.dialling import SILENCE_S
 
 
 def send_for(network: Network, server: Server, seconds: float) -> None:

@@ -9,8 +9,10 @@ Every `decode_*` function raises `ProtocolError` for invalid bytes, and nothing 
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from enum import IntEnum
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import attrs
@@ -62,6 +64,8 @@ MAX_DIGEST_BYTES = 64
 
 Payload = bytes | memoryview
 _T = TypeVar("_T", bound=ProtobufMessage)
+_Encoder = Callable[[Any], Any]
+_Decoder = Callable[[Any], Message | ClientMessage]
 
 
 class ConnectionRole(IntEnum):
@@ -233,17 +237,6 @@ def _decode_append_entries(parsed: raft_pb2.AppendEntries, max_bytes: int) -> Ap
     )
 
 
-def _encode_refusal(refusal: Refusal | None) -> raft_pb2.Refusal | None:
-    if refusal is None:
-        return None
-    return raft_pb2.Refusal(
-        reason=refusal.reason,  # type: ignore[arg-type]  # our IntEnum has the numbers of the generated one
-        server_id=refusal.server_id,
-        last_log_index=refusal.last_log_index,
-        last_log_term=refusal.last_log_term,
-    )
-
-
 def _decode_refusal(parsed: raft_pb2.PreVoteResponse | raft_pb2.RequestVoteResponse) -> Refusal | None:
     """Return why a vote was refused, or None. A reason from a later version becomes `UNKNOWN`."""
     if not parsed.HasField("refusal"):
@@ -281,121 +274,51 @@ def _decode_proposed(parsed: raft_pb2.Proposed) -> Proposed:
     return Proposed(parsed.term, parsed.stream, parsed.id, outcome, parsed.first_index, parsed.bound, parsed.limit)
 
 
-_Encoder = Callable[[Any], Any]
-_Decoder = Callable[[Any], Message | ClientMessage]
+def _fields_of(message_class: type) -> tuple[tuple[str, ...], Callable[[Any], tuple[Any, ...]]]:
+    """Return the names of a message's fields, and a function that reads them from it or from its protobuf form."""
+    names = tuple(field.name for field in dataclasses.fields(message_class))
+    read = attrgetter(*names)
+    return names, read if len(names) > 1 else lambda message: (read(message),)
 
-_FIELDS: dict[type, tuple[str, _Encoder]] = {
-    AppendEntries: ("append_entries", _encode_append_entries),
-    AppendEntriesResponse: (
-        "append_entries_response",
-        lambda message: raft_pb2.AppendEntriesResponse(
-            term=message.term,
-            round=message.round,
-            match_index=message.match_index,
-            refused=message.refused,
-            prev_log_index=message.prev_log_index,
-            hint_index=message.hint_index,
-            hint_term=message.hint_term,
-            lacks_room=message.lacks_room,
-            apply_ns=message.apply_ns,
-        ),
-    ),
-    PreVote: (
-        "pre_vote",
-        lambda message: raft_pb2.PreVote(
-            term=message.term,
-            round=message.round,
-            last_log_index=message.last_log_index,
-            last_log_term=message.last_log_term,
-            voter_incarnation=message.voter_incarnation,
-        ),
-    ),
-    PreVoteResponse: (
-        "pre_vote_response",
-        lambda message: raft_pb2.PreVoteResponse(
-            term=message.term,
-            round=message.round,
-            granted=message.granted,
-            refusal=_encode_refusal(message.refusal),
-        ),
-    ),
-    RequestVote: (
-        "request_vote",
-        lambda message: raft_pb2.RequestVote(
-            term=message.term,
-            last_log_index=message.last_log_index,
-            last_log_term=message.last_log_term,
-            told_by_leader=message.told_by_leader,
-            voter_incarnation=message.voter_incarnation,
-        ),
-    ),
-    RequestVoteResponse: (
-        "request_vote_response",
-        lambda message: raft_pb2.RequestVoteResponse(
-            term=message.term, granted=message.granted, refusal=_encode_refusal(message.refusal)
-        ),
-    ),
-    TimeoutNow: ("timeout_now", lambda message: raft_pb2.TimeoutNow(term=message.term)),
-    Propose: ("propose", _encode_propose),
-    Proposed: (
-        "proposed",
-        lambda message: raft_pb2.Proposed(
-            term=message.term,
-            stream=message.stream,
-            id=message.id,
-            outcome=message.outcome,
-            first_index=message.first_index,
-            bound=message.bound,
-            limit=message.limit,
-        ),
-    ),
-    ReadIndex: (
-        "read_index",
-        lambda message: raft_pb2.ReadIndex(term=message.term, stream=message.stream, id=message.id),
-    ),
-    Report: ("report", lambda message: raft_pb2.Report(payload=message.payload)),
-    ReadIndexResponse: (
-        "read_index_response",
-        lambda message: raft_pb2.ReadIndexResponse(
-            term=message.term, stream=message.stream, id=message.id, index=message.index
-        ),
-    ),
-}
 
-_DECODERS: dict[str, _Decoder] = {
-    "append_entries_response": lambda parsed: AppendEntriesResponse(
-        parsed.term,
-        parsed.round,
-        parsed.match_index,
-        parsed.refused,
-        parsed.prev_log_index,
-        parsed.hint_index,
-        parsed.hint_term,
-        parsed.lacks_room,
-        parsed.apply_ns,
-    ),
-    "pre_vote": lambda parsed: PreVote(
-        parsed.term, parsed.round, parsed.last_log_index, parsed.last_log_term, parsed.voter_incarnation
-    ),
-    "pre_vote_response": lambda parsed: PreVoteResponse(
-        parsed.term, parsed.round, parsed.granted, _decode_refusal(parsed)
-    ),
-    "request_vote": lambda parsed: RequestVote(
-        parsed.term, parsed.last_log_index, parsed.last_log_term, parsed.told_by_leader, parsed.voter_incarnation
-    ),
-    "request_vote_response": lambda parsed: RequestVoteResponse(parsed.term, parsed.granted, _decode_refusal(parsed)),
-    "timeout_now": lambda parsed: TimeoutNow(parsed.term),
-    "propose": _decode_propose,
-    "proposed": _decode_proposed,
-    "report": lambda parsed: Report(parsed.payload),
-    "read_index": lambda parsed: ReadIndex(parsed.term, parsed.stream, parsed.id),
-    "read_index_response": lambda parsed: ReadIndexResponse(parsed.term, parsed.stream, parsed.id, parsed.index),
+def _plain(message_class: type) -> tuple[_Encoder, _Decoder]:
+    """Return the encoder and the decoder for a message whose fields are the same in `raft.proto`."""
+    names, read = _fields_of(message_class)
+    return lambda message: dict(zip(names, read(message), strict=True)), lambda parsed: message_class(*read(parsed))
+
+
+def _vote_response(message_class: type) -> tuple[_Encoder, _Decoder]:
+    """Do the same as `_plain` for a message whose last field is a `Refusal` or None."""
+    (encode, _), (encode_refusal, _), (_, read) = _plain(message_class), _plain(Refusal), _fields_of(message_class)
+    return (
+        lambda message: encode(message) | {"refusal": message.refusal and encode_refusal(message.refusal)},
+        lambda parsed: message_class(*read(parsed)[:-1], _decode_refusal(parsed)),
+    )
+
+
+_MESSAGES: dict[type, tuple[str, _Encoder, _Decoder]] = {
+    AppendEntriesResponse: ("append_entries_response", *_plain(AppendEntriesResponse)),
+    PreVote: ("pre_vote", *_plain(PreVote)),
+    PreVoteResponse: ("pre_vote_response", *_vote_response(PreVoteResponse)),
+    RequestVote: ("request_vote", *_plain(RequestVote)),
+    RequestVoteResponse: ("request_vote_response", *_vote_response(RequestVoteResponse)),
+    TimeoutNow: ("timeout_now", *_plain(TimeoutNow)),
+    Propose: ("propose", _encode_propose, _decode_propose),
+    Proposed: ("proposed", _plain(Proposed)[0], _decode_proposed),
+    ReadIndex: ("read_index", *_plain(ReadIndex)),
+    ReadIndexResponse: ("read_index_response", *_plain(ReadIndexResponse)),
+    Report: ("report", *_plain(Report)),
 }
+"""For each message but `AppendEntries`: its field in the `Envelope`, its encoder and its decoder."""
+
+_DECODERS = {field: decode for field, _, decode in _MESSAGES.values()}
 
 
 def encode_message(message: Message | ClientMessage) -> bytes:
     """Return the message in an `Envelope`. Runs that are encoded already are only copied."""
-    field, encode = _FIELDS[type(message)]
+    if type(message) is AppendEntries:
+        return raft_pb2.Envelope(append_entries=_encode_append_entries(message)).SerializeToString()
+    field, encode, _ = _MESSAGES[type(message)]
     return raft_pb2.Envelope(**{field: encode(message)}).SerializeToString()
 
 

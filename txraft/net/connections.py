@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any, Generic, NoReturn, TypeVar
 
 from twisted.application.internet import backoffPolicy
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import IAddress, IDelayedCall, IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -17,7 +17,7 @@ from txraft.errors import ProtocolError
 from txraft.formats.codec import Hello, decode_hello
 from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
-from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, tune, why_lost
+from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, tune, why_lost, why_not_connected
 
 CONNECT_S = 5.0
 """Timeout of one attempt to connect, including name resolution."""
@@ -38,7 +38,16 @@ RETRY_JITTER_S = 0.05
 MAX_REMEMBERED = 1000
 """How many log lines a `LinkLogger` remembers."""
 
+CONFIRMATION = b"confirmed"
+"""The only frame that the receiver of messages sends: something has arrived."""
+
+CONNECTED = "connected"
+NOT_A_MEMBER = "no longer a member of this cluster"
+HAS_JOINED = "connecting again, since this server now belongs to a cluster"
+
 _log = Logger()
+
+_Link = TypeVar("_Link", bound="Link")
 
 
 class Link(Protocol):
@@ -220,13 +229,77 @@ def _timed_out(result: object, timeout_s: float) -> NoReturn:
     raise ConnectTimeout(string=f"no answer within {timeout_s:g} s")
 
 
-def retry_delays(jitter: Callable[[], float]) -> Callable[[int], float]:
+def cannot_connect(failure: Failure) -> str:
+    """Return why `dial` has failed."""
+    return f"cannot connect: {why_not_connected(failure.value)}"
+
+
+class Dialler(Generic[_Link]):
     """
-    Return a function that takes the number of failures in a row and returns the seconds until the next attempt.
+    Dials one server, and again after each failure, with growing delays.
+
+    This isn't Twisted's `ClientService`. That one logs every retry, and resets its delays as soon as TCP connects, even
+    if the handshake then fails each time.
 
     :param jitter: returns a random number from 0 to 1, so that several servers don't retry at the same moment.
     """
-    return backoffPolicy(FIRST_RETRY_S, LAST_RETRY_S, jitter=lambda: RETRY_JITTER_S * jitter())
+
+    def __init__(
+        self,
+        reactor: Any,
+        endpoint: Callable[[], IStreamClientEndpoint],
+        make_link: Callable[[], _Link],
+        jitter: Callable[[], float],
+    ) -> None:
+        self.reactor = reactor
+        self._connect = lambda: dial(reactor, endpoint, make_link)
+        self._retry_delay_s = backoffPolicy(FIRST_RETRY_S, LAST_RETRY_S, jitter=lambda: RETRY_JITTER_S * jitter())
+        self._failures = 0
+        self._is_stopped = False
+        # From `dial` to `stop`, there is always one of these: an attempt, a link, or a retry.
+        self._attempt: Deferred[Any] = succeed(None)
+        self._link: _Link | None = None
+        self._retry: IDelayedCall | None = None
+
+    def dial(self) -> None:
+        """Connect. Call this once; then the dialler reconnects by itself."""
+        self._retry = None
+        self._attempt = self._connect()
+        self._attempt.addErrback(self._not_connected)
+
+    def retry_now(self) -> None:
+        """Dial now if a retry is pending."""
+        if self._retry is not None:
+            self._retry.cancel()
+            self.dial()
+
+    def opened(self, link: _Link) -> None:
+        """Called by the link: TCP has connected, and the handshake is pending."""
+        self._link = link
+
+    def stop(self, reason: str) -> Deferred[None]:
+        """Close the link for good. Returns a Deferred that fires when it is closed."""
+        self._is_stopped = True
+        if self._retry is not None:
+            self._retry.cancel()
+            self._retry = None
+        self._attempt.cancel()
+        if (link := self._link) is None:
+            return succeed(None)
+        link.close(reason)
+        return link.closed
+
+    def _not_connected(self, failure: Failure) -> None:
+        if not self._is_stopped:
+            self._down(cannot_connect(failure))
+
+    def _down(self, reason: str) -> None:
+        """There is no connection: report the reason, and call `_dial_later`."""
+        raise NotImplementedError
+
+    def _dial_later(self) -> None:
+        self._retry = self.reactor.callLater(self._retry_delay_s(self._failures), self.dial)
+        self._failures += 1
 
 
 class LinkLogger:
@@ -240,13 +313,14 @@ class LinkLogger:
         self.is_silent = False
         self._logged: dict[tuple[str, str], None] = {}
 
-    def log(self, link: str, what: str, where: str = "", level: LogLevel = LogLevel.warn) -> None:
+    def log(self, link: str, what: str, where: str = "") -> None:
         """Log a line unless the same was logged about this link since `forget`. `where` may differ."""
         if self.is_silent or (link, what) in self._logged:
             return
         if len(self._logged) >= MAX_REMEMBERED:
             self._logged.clear()
         self._logged[link, what] = None
+        level = LogLevel.info if what in (CONNECTED, HAS_JOINED) else LogLevel.warn
         _log.emit(level, "link {link}{where}: {what}", link=link, where=where, what=what)
 
     def forget(self, link: str) -> None:

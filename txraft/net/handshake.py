@@ -17,7 +17,7 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Contact
 from txraft.formats.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
 from txraft.formats.framing import frame
-from txraft.seams import Addresses, Identity, Timing
+from txraft.seams import REFUSED, Addresses, Identity, Timing
 
 MAX_HELLO_BYTES = 4096
 """Limit of a frame until the handshake is complete."""
@@ -98,6 +98,27 @@ def _our_id(hello: Hello, us: Identity) -> str:
 def _our_name(hello: Hello, us: Identity) -> str:
     our_id = _our_id(hello, us)
     return quoted(our_id) if our_id else "the server at this address"
+
+
+def refusal_in(answer: Hello) -> str | None:
+    """Return why the peer refuses this server, or None if it accepts this server."""
+    return f"{REFUSED}{quoted(answer.refusal, MAX_SENTENCE)}" if answer.refusal else None
+
+
+def copy_refusal(hello: Hello, host: str, connected: Hello, connected_host: str, replaced_start: int) -> str | None:
+    """
+    Return why a server is refused that seems to run twice, or None if it doesn't.
+
+    Another process is connected, on another host, or newer than this one. One of them has a copy of the disk. A server
+    that has really moved is accepted as soon as TCP keep-alive has closed its old connection.
+
+    :param replaced_start: `Hello.start` of the process that the connected one has replaced; 0 if there was none.
+    """
+    is_same, is_back = hello.start == connected.start != 0, hello.start == replaced_start != 0
+    if is_same or (host == connected_host and not is_back):
+        return None
+    peer = quoted(hello.server_id)
+    return f"two servers run as {peer} with the same data, at {connected_host} and {host}: stop one of them"
 
 
 def wrong_server(hello: Hello, wanted_id: str) -> str | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IStreamClientEndpoint
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -31,9 +31,9 @@ from txraft.formats.codec import (
     encode_snapshot_frame,
 )
 from txraft.formats.framing import frame
-from txraft.net.connections import Link, LinkLogger, dial, retry_delays
-from txraft.net.handshake import MAX_HELLO_BYTES, MAX_SENTENCE, Registry, quoted, wrong_server
-from txraft.net.tcp import Pace, why_not_connected
+from txraft.net.connections import Dialler, Link, LinkLogger
+from txraft.net.handshake import MAX_HELLO_BYTES, MAX_SENTENCE, Registry, quoted, refusal_in, wrong_server
+from txraft.net.tcp import Pace
 from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotTransfer, Snapshot
 
 CHUNK_BYTES = 1 << 17
@@ -59,7 +59,7 @@ _log = Logger()
 
 
 @implementer(ISnapshotTransfer)
-class SnapshotTransfer:
+class SnapshotTransfer(Dialler["SendingLink"]):
     """
     Sends one snapshot. See `ISnapshotTransfer`.
 
@@ -80,78 +80,47 @@ class SnapshotTransfer:
         bandwidth: int,
         jitter: Callable[[], float],
     ) -> None:
+        super().__init__(reactor, endpoint, lambda: SendingLink(self), jitter)
         self.done: Deferred[None] = Deferred()
         self.offset = 0
         self.closed: Deferred[None] = Deferred()
-        self.reactor = reactor
         self.registry = registry
         self.receiver_id = receiver_id
         self.snapshot = snapshot
         self.reader = reader
         self.pace = Pace(reactor.seconds, bandwidth)
         self._logger = logger
-        self._endpoint = endpoint
-        self._retry_delay_s = retry_delays(jitter)
-        self._failures = 0
-        self._is_over = False
-        self._link: SendingLink | None = None
-        self._attempt: Deferred[Any] = succeed(None)
-        self._retry: IDelayedCall | None = None
         self._stall: IDelayedCall = reactor.callLater(STALL_S, self._stalled)
-        self._dial()
+        self.dial()
 
     def cancel(self) -> None:
         """See `ISnapshotTransfer`."""
         self._end("the transfer was cancelled")
 
     def _end(self, reason: str) -> None:
-        if self._is_over:
-            return
-        self._is_over = True
-        self._attempt.cancel()
-        for call in (self._retry, self._stall):
-            if call is not None and call.active():
-                call.cancel()
-        if self._link is not None:
-            self._link.close(reason)
-        else:
-            self.closed.callback(None)
+        if not self._is_stopped:
+            if self._stall.active():
+                self._stall.cancel()
+            self.stop(reason).chainDeferred(self.closed)
 
     def fail(self, reason: str) -> None:
         """End the transfer with `TransferFailed`. It isn't retried."""
-        if not self._is_over:
+        if not self._is_stopped:
             self._end(reason)
             self.done.errback(TransferFailed(reason))
 
     def _stalled(self) -> None:
         self.fail(f"no progress for {STALL_S:g} s, after {self.offset} of {self.snapshot.size} bytes")
 
-    # Connections
-
-    def _dial(self) -> None:
-        self._attempt = dial(self.reactor, self._endpoint, lambda: SendingLink(self))
-        self._attempt.addErrback(self._not_connected)
-
-    def _not_connected(self, failure: Failure) -> None:
-        if not self._is_over:
-            self._down(f"cannot connect: {why_not_connected(failure.value)}")
-
-    def opened(self, link: SendingLink) -> None:
-        """TCP has connected."""
-        self._link = link
-
     def lost(self, reason: str) -> None:
         """The connection is closed."""
         self._link = None
-        if self._is_over:
-            self.closed.callback(None)
-        else:
+        if not self._is_stopped:
             self._down(reason)
 
     def _down(self, reason: str) -> None:
         self._logger.log(f"snapshot to {self.receiver_id}", reason)
-        self._retry = self.reactor.callLater(self._retry_delay_s(self._failures), self._dial)
-        self._failures += 1
+        self._dial_later()
 
     # Answers of the receiver
 
@@ -166,7 +135,7 @@ class SnapshotTransfer:
         """The receiver has the whole snapshot, or doesn't want it if there is a `refusal`."""
         if refusal:
             self.fail(f"refused by the receiver: {quoted(refusal, MAX_SENTENCE)}")
-        elif not self._is_over:
+        elif not self._is_stopped:
             self._end("the transfer is complete")
             self.done.callback(None)
 
@@ -196,9 +165,8 @@ class SendingLink(Link):
 
     def _refusal_of(self, hello: Hello) -> str | None:
         """Return why the snapshot can't be sent on this connection, or None if it can."""
-        if hello.refusal:
-            return f"refused by the peer: {quoted(hello.refusal, MAX_SENTENCE)}"
-        refusal = self._transfer.registry.refusal_of(hello) or wrong_server(hello, self._transfer.receiver_id)
+        transfer = self._transfer
+        refusal = refusal_in(hello) or transfer.registry.refusal_of(hello) or wrong_server(hello, transfer.receiver_id)
         if refusal is None and hello.role != ConnectionRole.SNAPSHOT:
             return f"{quoted(hello.server_id)} can't receive snapshots: install the same release of txraft on both"
         return refusal

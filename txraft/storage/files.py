@@ -138,10 +138,12 @@ def storage_error(path: str, call: str, number: int, reason: str) -> StorageErro
 
 
 @contextmanager
-def as_storage_error(path: str, call: str) -> Iterator[None]:
-    """Turn an `OSError` in the block into a `StorageError` that has the path, the call, and what to do."""
+def as_storage_error(path: str, call: str, *expected: type[OSError]) -> Iterator[None]:
+    """Turn an `OSError` that isn't `expected` into a `StorageError` that has the path, the call, and what to do."""
     try:
         yield
+    except expected:
+        raise
     except OSError as error:
         raise storage_error(path, call, error.errno or 0, error.strerror or str(error)) from error
 
@@ -185,12 +187,8 @@ class FileSystem:
         return OpenFile(descriptor, path)
 
     def open(self, path: str) -> OpenFile:
-        with as_storage_error(path, "open"):
-            try:
-                return OpenFile(os.open(path, _FLAGS), path)
-            except FileNotFoundError as error:
-                missing = error
-        raise missing
+        with as_storage_error(path, "open", FileNotFoundError):
+            return OpenFile(os.open(path, _FLAGS), path)
 
     def lock(self, path: str) -> OpenFile:
         with as_storage_error(path, "lock"):
@@ -276,35 +274,21 @@ class FileSystem:
                 os.close(descriptor)
 
     def rename(self, old_path: str, new_path: str) -> None:
-        with as_storage_error(new_path, "rename"):
-            try:
-                os.rename(old_path, new_path)
-                return
-            except FileNotFoundError as error:
-                missing = error
-        raise missing
+        with as_storage_error(new_path, "rename", FileNotFoundError):
+            os.rename(old_path, new_path)
 
     def unlink(self, path: str) -> None:
         with as_storage_error(path, "unlink"), suppress(FileNotFoundError):
             os.unlink(path)
 
     def mkdir(self, path: str) -> None:
-        with as_storage_error(path, "mkdir"):
-            try:
-                os.mkdir(path, 0o700)
-                os.chmod(path, 0o700)
-                return
-            except (FileExistsError, FileNotFoundError) as error:
-                expected = error
-        raise expected
+        with as_storage_error(path, "mkdir", FileExistsError, FileNotFoundError):
+            os.mkdir(path, 0o700)
+            os.chmod(path, 0o700)
 
     def list_directory(self, path: str) -> list[str]:
-        with as_storage_error(path, "readdir"):
-            try:
-                return sorted(os.listdir(path))
-            except FileNotFoundError as error:
-                missing = error
-        raise missing
+        with as_storage_error(path, "readdir", FileNotFoundError):
+            return sorted(os.listdir(path))
 
     def free_bytes(self, path: str) -> int:
         with as_storage_error(path, "statvfs"):

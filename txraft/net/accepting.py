@@ -1,0 +1,272 @@
+"""Accepts the connections on which other servers send to this one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.interfaces import IAddress, IDelayedCall
+from twisted.internet.protocol import Factory
+
+from txraft.core.messages import ANSWERS, ClientMessage, Message
+from txraft.formats.codec import ConnectionRole, Hello, decode_message
+from txraft.formats.framing import frame
+from txraft.net.connections import CONFIRMATION, CONNECTED, NOT_A_MEMBER, Link, LinkLogger
+from txraft.net.handshake import MAX_STRANGERS, Registry, copy_refusal, quoted
+from txraft.net.snapshot_links import MAX_FRAME_BYTES, AcceptSnapshot, SnapshotReception
+from txraft.net.tcp import describe_address
+
+MAX_PENDING_HANDSHAKES = 64
+"""How many accepted connections may wait for a handshake at a time."""
+
+MAX_UNFINISHED_MESSAGES = 4
+"""All incomplete frames together may take as much memory as this many of the longest messages."""
+
+CONFIRM_S = 0.1
+"""A server confirms within this time that something has arrived on a connection for messages."""
+
+ReceiveMessages = Callable[[str, list[Message | ClientMessage]], None]
+
+
+class Acceptor(Factory):
+    """
+    Accepts connections from other servers, and passes on their messages.
+
+    Each server has at most one connection for messages and one for a snapshot. A newer one replaces the older one.
+
+    :param receive: called with a server's id and its messages.
+    :param accept: called with a server's id and the snapshot that it offers.
+    :param when_connected: called with a server's id after its handshake.
+    :param when_disconnected: called with a server's id when its connection for messages is closed.
+    """
+
+    noisy = False
+
+    def __init__(
+        self,
+        reactor: Any,
+        registry: Registry,
+        logger: LinkLogger,
+        max_message_bytes: int,
+        receive: ReceiveMessages,
+        accept: AcceptSnapshot,
+        when_connected: Callable[[str], None],
+        when_disconnected: Callable[[str], None],
+    ) -> None:
+        self.accept_snapshot = accept
+        self._reactor = reactor
+        self._registry = registry
+        self._logger = logger
+        self._max_message_bytes = max_message_bytes
+        self._receive = receive
+        self._when_connected = when_connected
+        self._when_disconnected = when_disconnected
+        self._open: dict[AcceptedLink, None] = {}
+        self._pending: dict[AcceptedLink, None] = {}
+        self._links: dict[str, AcceptedLink] = {}
+        self._replaced: dict[str, int] = {}  # `Hello.start` of the process before the connected one, by server id.
+        self._snapshot_links: dict[str, AcceptedLink] = {}
+        self._unfinished: dict[AcceptedLink, int] = {}
+        """Connections with a part of a frame, and how many bytes that has."""
+
+    def buildProtocol(self, addr: IAddress | None) -> AcceptedLink:
+        return AcceptedLink(self._reactor, self)
+
+    def open_links(self) -> list[AcceptedLink]:
+        """Return all connections that aren't closed yet, oldest first."""
+        return list(self._open)
+
+    def recheck_links(self) -> None:
+        """Close the links of servers that aren't peers, and those that the handshake would refuse now."""
+        for server_id, link in sorted(self._links.items()):
+            assert link.hello is not None
+            refusal = self._registry.refusal_of(link.hello)
+            if server_id not in self._registry.contacts:
+                link.close(NOT_A_MEMBER)
+            elif refusal is not None:
+                link.close(refusal)
+            elif server_id not in self._registry.incarnations:
+                self._registry.learn(link.hello, is_claim=True)
+        for server_id, link in sorted(self._snapshot_links.items()):
+            if server_id not in self._registry.contacts:
+                link.close(NOT_A_MEMBER)
+
+    def opened(self, link: AcceptedLink) -> None:
+        """
+        Add a connection whose handshake is pending.
+
+        If there are too many, close the oldest. A real server completes its handshake in one round trip, so idle
+        connections can't keep it out.
+        """
+        self._open[link] = self._pending[link] = None
+        if len(self._pending) > MAX_PENDING_HANDSHAKES:
+            oldest = next(iter(self._pending))
+            del self._pending[oldest]
+            oldest.close(f"more than {MAX_PENDING_HANDSHAKES} connections without a handshake")
+
+    def answer(self, link: AcceptedLink, hello: Hello) -> None:
+        """Answer a peer's hello: accept the connection, or refuse and close it."""
+        del self._pending[link]
+        refusal = self._registry.refusal_of(hello) or self._copy_refusal(link, hello)
+        if refusal is None and hello.role not in {*ConnectionRole}:
+            refusal = f"unknown connection role {hello.role}: install the same release of txraft on both servers"
+        if refusal is not None:
+            link.transport.write(self._registry.refuse(hello, refusal))
+            us = self._registry.us
+            link.close(f"{refusal}. This server is {quoted(us.server_id)} of cluster {quoted(us.cluster_id)}")
+            self._registry.note_claim(hello)
+            return
+        link.transport.write(self._registry.hello_to(hello.server_id, hello.role))
+        if hello.role == ConnectionRole.SNAPSHOT:
+            self._accept_for_snapshot(link, hello)
+        else:
+            self._accept_for_messages(link, hello)
+
+    def _copy_refusal(self, link: AcceptedLink, hello: Hello) -> str | None:
+        other = self._links.get(hello.server_id)
+        if other is None or other.hello is None or not other.is_up:
+            return None
+        return copy_refusal(hello, link.host, other.hello, other.host, self._replaced.get(hello.server_id, 0))
+
+    def _accept_for_messages(self, link: AcceptedLink, hello: Hello) -> None:
+        # The peer sends on its newest connection. Data that still arrives on an older one is outdated.
+        if (older := self._links.get(hello.server_id)) is not None:
+            older.close("replaced by a newer connection")
+            if older.hello is not None and older.hello.start != hello.start:
+                self._replaced[hello.server_id] = older.hello.start
+        elif hello.server_id not in self._registry.peers:
+            self._make_room_for_stranger()
+        self._logger.forget(link.name)
+        link.accept(hello, self._max_message_bytes)
+        self._links[hello.server_id] = link
+        self._registry.learn(hello, is_claim=True)
+        self._logger.log(link.name, CONNECTED, link.where)
+        self._when_connected(hello.server_id)
+
+    def _accept_for_snapshot(self, link: AcceptedLink, hello: Hello) -> None:
+        if hello.server_id not in self._links:
+            link.close("a snapshot from a server that has no connection for messages")
+            return
+        if hello.server_id in self._snapshot_links:
+            self._snapshot_links[hello.server_id].close("replaced by a newer connection")
+        link.accept(hello, MAX_FRAME_BYTES)
+        self._snapshot_links[hello.server_id] = link
+
+    def _make_room_for_stranger(self) -> None:
+        """Close the oldest link to a stranger if there are too many: any server that names our cluster is accepted."""
+        strangers = [server_id for server_id in self._links if server_id not in self._registry.peers]
+        if len(strangers) >= MAX_STRANGERS:
+            self._links[strangers[0]].close(f"more than {MAX_STRANGERS} connections from servers that aren't members")
+
+    def receive(self, hello: Hello, frames: list[bytes]) -> None:
+        """
+        Pass on the messages of a server.
+
+        If the server has another data directory than the known member of its id, drop its votes and acknowledgements:
+        it doesn't have what the member promised. It may still lead, if servers that know more have elected it.
+        """
+        messages = [decode_message(payload, self._max_message_bytes) for payload in frames]
+        if not self._registry.is_counted(hello.server_id, hello.incarnation):
+            messages = [message for message in messages if not isinstance(message, ANSWERS)]
+        self._receive(hello.server_id, messages)
+
+    def holds(self, link: AcceptedLink, held_bytes: int) -> None:
+        """
+        Note how much of an incomplete frame a connection keeps in memory.
+
+        If all of them keep too much, close the one that keeps most. That is hardly ever a server's: it sends each frame
+        to its end at once.
+        """
+        if not held_bytes:
+            self._unfinished.pop(link, None)
+            return
+        self._unfinished[link] = held_bytes
+        if sum(self._unfinished.values()) > MAX_UNFINISHED_MESSAGES * self._max_message_bytes:
+            largest = max(self._unfinished, key=self._unfinished.__getitem__)
+            del self._unfinished[largest]
+            largest.close("incomplete messages take too much memory, and this connection has the largest one")
+
+    def ended(self, link: AcceptedLink, reason: str) -> None:
+        """Forget a closed connection."""
+        del self._open[link]
+        self._unfinished.pop(link, None)
+        self._pending.pop(link, None)
+        if link.hello is not None and self._links.get(link.hello.server_id) is link:
+            del self._links[link.hello.server_id]
+            self._replaced.pop(link.hello.server_id, None)
+            self._when_disconnected(link.hello.server_id)
+        if link.hello is not None and self._snapshot_links.get(link.hello.server_id) is link:
+            del self._snapshot_links[link.hello.server_id]
+        if link.was_stable:
+            self._logger.forget(link.name)
+        if not link.is_complete:
+            self._logger.log(link.name, reason, link.where)
+
+
+class AcceptedLink(Link):
+    """
+    A connection on which another server sends.
+
+    :ivar name: what the log calls the connection.
+    :ivar host: the peer's IP address.
+    :ivar where: the peer's address and port for the log, in parentheses.
+    """
+
+    def __init__(self, reactor: Any, acceptor: Acceptor) -> None:
+        super().__init__(reactor)
+        self._acceptor = acceptor
+        self.name = ""
+        self.host = ""
+        self.where = ""
+        self._reception: SnapshotReception | None = None
+        self._confirmation: IDelayedCall | None = None
+
+    def opened(self) -> None:
+        host, address = describe_address(self.transport.getPeer())
+        self.host, self.name, self.where = host, f"from {host}", f" ({address})"
+        self._acceptor.opened(self)
+
+    def hello_received(self, hello: Hello) -> None:
+        self.where = f" ({describe_address(self.transport.getPeer())[1]}, server id {quoted(hello.server_id)})"
+        self._acceptor.answer(self, hello)
+
+    def accept(self, hello: Hello, max_frame_bytes: int) -> None:
+        super().accept(hello, max_frame_bytes)
+        self.name = f"from {hello.server_id}"
+        if hello.role == ConnectionRole.SNAPSHOT:
+            self.name = f"snapshot from {hello.server_id}"
+            self._reception = SnapshotReception(
+                hello.server_id, self._acceptor.accept_snapshot, self.transport.write, self.close
+            )
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether this connection has delivered its snapshot, so that its end needs no log line."""
+        return self._reception is not None and self._reception.is_complete
+
+    def frames_received(self, frames: list[bytes]) -> None:
+        assert self.hello is not None
+        if self._reception is not None:
+            self._reception.frames_received(frames)
+        else:
+            self._acceptor.receive(self.hello, frames)
+
+    def dataReceived(self, data: bytes) -> None:
+        super().dataReceived(data)
+        self._acceptor.holds(self, self.held_bytes)
+        # Any data counts, so that a long message on a slow network doesn't look like silence.
+        is_for_messages = self.hello is not None and self.hello.confirms and self._reception is None
+        if self._confirmation is None and self.is_up and is_for_messages:
+            self._confirmation = self.reactor.callLater(CONFIRM_S, self._confirm)
+
+    def _confirm(self) -> None:
+        self._confirmation = None
+        if self.is_up:
+            self.transport.write(frame(CONFIRMATION))
+
+    def ended(self, reason: str) -> None:
+        if self._confirmation is not None:
+            self._confirmation.cancel()
+        if self._reception is not None:
+            self._reception.ended()
+        self._acceptor.ended(self, reason)

@@ -1,0 +1,244 @@
+"""Keeps the connections on which this server sends to the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.error import TimeoutError as ConnectTimeout
+from twisted.internet.interfaces import IDelayedCall, IPushProducer, IStreamClientEndpoint
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from txraft.core.messages import ClientMessage, Message
+from txraft.errors import ProtocolError
+from txraft.formats.codec import Hello, encode_message
+from txraft.formats.framing import frame
+from txraft.net.connections import CONFIRMATION, CONNECTED, HAS_JOINED, Dialler, Link, LinkLogger
+from txraft.net.handshake import MAX_HELLO_BYTES, Registry, refusal_in, wrong_server
+from txraft.net.tcp import write_now
+from txraft.seams import CONNECTING
+
+SILENCE_S = 1.0
+"""
+A link is replaced if nothing was confirmed for this long.
+
+After lost packets, TCP waits for up to as long as the network was down before it sends again. A proxy may even keep a
+connection open whose far end is gone.
+"""
+
+SILENCE_CHECKS = 4
+"""`SILENCE_S` has this many parts. A pause of this process counts as one, so that it reads what has arrived first."""
+
+
+class Peer(Dialler["DialledLink"]):
+    """
+    Keeps a link to one server, and dials again whenever the link is down.
+
+    :ivar status: "connected", "connecting", or why there is no link.
+    :ivar when_answered: called after each attempt, whether it succeeded or failed.
+    :ivar dropped_messages: messages that were too large, or found the queue full. Those sent while the link is down
+        don't count.
+    """
+
+    def __init__(
+        self,
+        server_id: str,
+        address: str,
+        reactor: Any,
+        client_endpoint: Callable[[str], IStreamClientEndpoint],
+        registry: Registry,
+        logger: LinkLogger,
+        max_message_bytes: int,
+        max_queue_bytes: int,
+        handshake_s: float,
+        jitter: Callable[[], float],
+    ) -> None:
+        super().__init__(reactor, lambda: client_endpoint(address), lambda: DialledLink(self), jitter)
+        self.server_id = server_id
+        self.address = address
+        self.registry = registry
+        self.status = CONNECTING
+        self.when_answered: Callable[[], None] = lambda: None
+        self.dropped_messages = 0
+        self.max_queue_bytes = max_queue_bytes
+        self.handshake_s = handshake_s
+        self._name = f"to {server_id}"
+        self._logger = logger
+        self._max_message_bytes = max_message_bytes
+
+    def send(self, message: Message | ClientMessage) -> None:
+        """Queue a message for `flush`. Drop it if it is too large, the link is down or the queue is full."""
+        link = self._link
+        if link is None or not link.is_up:
+            return
+        payload = encode_message(message)
+        if len(payload) > self._max_message_bytes:
+            self.dropped_messages += 1
+            limit = f"max_message_bytes = {self._max_message_bytes}"
+            self._logger.log(self._name, f"dropped a message that is larger than {limit}: {type(message).__name__}")
+        elif not link.enqueue(frame(payload)):
+            self.dropped_messages += 1
+
+    @property
+    def takes_requests(self) -> bool | None:
+        """Whether the server understands a `ClientMessage`; None while the link is down."""
+        link = self._link
+        return link.hello.takes_requests if link is not None and link.is_up and link.hello is not None else None
+
+    def flush(self) -> None:
+        """Write the queued messages."""
+        if self._link is not None and self._link.is_up:
+            self._link.flush()
+
+    def recheck_link(self) -> None:
+        """Close the link if the handshake would refuse it now."""
+        link = self._link
+        if link is not None and link.is_up and link.hello is not None:
+            refusal = self.registry.refusal_of(link.hello)
+            if refusal is not None:
+                link.close(refusal)
+
+    def redial_unless_in(self, cluster_id: str) -> None:
+        """Repeat the handshake, unless the peer has answered with this cluster id."""
+        link = self._link
+        if link is not None and (link.hello is None or link.hello.cluster_id != cluster_id):
+            self._failures = 0
+            link.close(HAS_JOINED)
+
+    # Called by the link
+
+    def refusal_of(self, hello: Hello) -> str | None:
+        """Return why this connection can't be used, or None if the wanted server has accepted it."""
+        if hello.refusal:
+            self.registry.learn_refusal(hello)
+        return refusal_in(hello) or self.registry.refusal_of(hello) or wrong_server(hello, self.server_id)
+
+    def came_up(self, hello: Hello) -> None:
+        """The handshake has succeeded."""
+        self.registry.learn(hello)
+        self.registry.refusal = ""
+        self.status = CONNECTED
+        self._logger.log(self._name, self.status)
+        self.when_answered()
+
+    def ended(self, link: DialledLink, reason: str) -> None:
+        """The connection is closed."""
+        self._link = None
+        if link.was_stable:
+            self._logger.forget(self._name)
+        # After a timeout, it has waited long enough.
+        if link.was_stable or link.has_timed_out:
+            self._failures = 0
+        self._down(reason)
+
+    def _not_connected(self, failure: Failure) -> None:
+        if failure.check(ConnectTimeout):
+            self._failures = 0
+        super()._not_connected(failure)
+
+    def _down(self, reason: str) -> None:
+        self.status = reason
+        self._logger.log(self._name, reason)
+        if not self._is_stopped:
+            self._dial_later()
+            self.when_answered()
+
+
+@implementer(IPushProducer)
+class DialledLink(Link):
+    """
+    A connection on which only this server sends after the handshake.
+
+    Twisted buffers everything that is written. So this link counts the bytes since Twisted's buffer was last empty,
+    which is at least what the buffer holds, and takes no message beyond `max_queue_bytes`. If nothing is pending, it
+    takes a message of any size.
+    """
+
+    def __init__(self, peer: Peer) -> None:
+        super().__init__(peer.reactor)
+        self.handshake_s = peer.handshake_s
+        self._peer = peer
+        self._frames: list[bytes] = []
+        self._pending_bytes = 0
+        self._paused = False
+        # Checks since something was sent that the peer hasn't confirmed; None if it has confirmed all.
+        self._silent_checks: int | None = None
+        self._check: IDelayedCall | None = None
+
+    def opened(self) -> None:
+        self._peer.opened(self)
+        self.transport.write(self._peer.registry.hello_to(self._peer.server_id))
+
+    def hello_received(self, hello: Hello) -> None:
+        refusal = self._peer.refusal_of(hello)
+        if refusal is not None:
+            self.close(refusal)
+            return
+        self.accept(hello, MAX_HELLO_BYTES)
+        self.transport.registerProducer(self, True)
+        self._peer.came_up(hello)
+
+    def frames_received(self, frames: list[bytes]) -> None:
+        """The peer confirms that something has arrived."""
+        if {*frames} != {CONFIRMATION}:
+            raise ProtocolError("the peer sent data on a connection that it may only read")
+        self._silent_checks = None
+
+    def _expect_confirmation(self) -> None:
+        self._silent_checks = self._silent_checks or 0
+        if self._check is None and self.hello is not None and self.hello.confirms:
+            self._check = self.reactor.callLater(SILENCE_S / SILENCE_CHECKS, self._check_silence)
+
+    def _check_silence(self) -> None:
+        self._check = None
+        if self._silent_checks is None or not self.is_up:
+            return
+        self._silent_checks += 1
+        if self._silent_checks > SILENCE_CHECKS:
+            self.cut(f"no answer for {SILENCE_S:g} s")
+        else:
+            self._expect_confirmation()
+
+    def ended(self, reason: str) -> None:
+        if self._check is not None:
+            self._check.cancel()
+        self._peer.ended(self, reason)
+
+    def enqueue(self, framed: bytes) -> bool:
+        """Keep a frame for `flush`. Returns False if the queue is full."""
+        pending_bytes = self._pending_bytes + len(framed)
+        if self._pending_bytes and pending_bytes > self._peer.max_queue_bytes:
+            return False
+        self._pending_bytes = pending_bytes
+        self._frames.append(framed)
+        return True
+
+    def flush(self) -> None:
+        """Write all queued frames at once."""
+        if not self._frames:
+            return
+        frames, self._frames = self._frames, []
+        write_now(self.transport, b"".join(frames))
+        self._expect_confirmation()
+        # If Twisted hasn't paused us, its buffer holds little (64 KiB), and Twisted won't tell when that is sent.
+        if not self._paused:
+            self._pending_bytes = 0
+
+    def close(self, reason: str) -> None:
+        if self.is_up:
+            # A paused transport doesn't close as long as it has a producer.
+            self.transport.unregisterProducer()
+        super().close(reason)
+
+    # Called by the transport
+
+    def pauseProducing(self) -> None:
+        self._paused = True
+
+    def resumeProducing(self) -> None:
+        self._paused = False
+        self._pending_bytes = sum(map(len, self._frames))
+
+    def stopProducing(self) -> None:
+        """The connection is closing, and `connectionLost` follows."""
