@@ -6,6 +6,7 @@ import json
 import pathlib
 import re
 
+import jsonschema
 import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.logger import capturedLogs
@@ -13,7 +14,6 @@ from twisted.python.failure import Failure
 
 from tests.support.http import Admin, follower_of, started
 from txraft.admin.http.api import ROUTES, document
-from txraft.admin.http.schema import problem_with
 from txraft.admin.http.service import all_endpoints
 from txraft.admin.problems import CLIENT_KINDS, KINDS_BY_CODE
 from txraft.config.keys import KEYS
@@ -188,10 +188,10 @@ def test_every_reference_in_the_openapi_document_has_a_target():
             at = at[part]
 
 
-def test_the_openapi_document_uses_only_known_keywords():
-    # `problem_with` fails on an unknown keyword.
+def test_the_schemas_of_the_openapi_document_are_valid_and_closed():
     for schema in document()["components"]["schemas"].values():
-        problem_with({}, schema, document()["components"]["schemas"])
+        jsonschema.Draft202012Validator.check_schema(schema)
+        assert schema["additionalProperties"] is False
     assert document()["openapi"] == "3.1.0"
 
 

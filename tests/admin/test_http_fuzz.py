@@ -9,10 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.http import CHANGES, ORIGINAL_CHANGES, started
-from txraft.admin.http.api import ROUTES, SCHEMAS
+from tests.support.http import CHANGES, DOCUMENT, ORIGINAL_CHANGES, problems_with, started
 from txraft.admin.http.endpoints import MAX_BODY_BYTES
-from txraft.admin.http.schema import problem_with
 
 FEW = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 SERVERS = st.sampled_from(["s1", "s2", "s3", "s9", "a b", "", "é", "x" * 301]) | st.text(max_size=20)
@@ -38,14 +36,14 @@ BODIES = JSON | st.fixed_dictionaries(
 def test_random_json_is_answered_as_documented(path):
     """`Admin.ask` checks the answer. A body that doesn't match the schema gets 400."""
     _, admin = started(size=2, passive=1)
-    schema: Any = next(route.body for route in ROUTES if route.path == path)
+    schema = DOCUMENT["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]
 
     @FEW
     @given(BODIES)
     def run(value: Any) -> None:
         answer = admin.post(path, value)
         assert answer.code != 500
-        is_understood = problem_with(json.loads(json.dumps(value)), schema, SCHEMAS) == ""
+        is_understood = not problems_with(json.loads(json.dumps(value)), schema)
         assert is_understood or answer.code == 400
 
     run()

@@ -18,9 +18,9 @@ from tests.support.http import Admin, started
 from tests.support.memory_links import log_lines
 from tests.support.readme import command
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.http.api import LOG_PAGE, ROUTES
-from txraft.admin.http.gate import read_token
+from txraft.admin.http.api import ROUTES
 from txraft.admin.http.service import all_endpoints
+from txraft.admin.private_files import read_token
 from txraft.server.tap import make_http
 
 TOKEN, MONITOR = b"0123456789abcdef-operator", b"0123456789abcdef-monitor"
@@ -47,7 +47,7 @@ def test_a_monitor_changes_nothing_and_reads_no_data_on_any_route():
     assert admin.ask("POST", entry, authorization=OPERATOR_BEARER).text.startswith("OK")
     assert "private-data" in admin.ask("GET", "/v1/log?payloads=true", authorization=OPERATOR_BEARER).text
     before = [(node.raft.log.last_index, node.raft.term, node.raft.membership) for node in cluster.running()]
-    parameters = {name for route in ROUTES for name in route.parameters} | {*LOG_PAGE}
+    parameters = {name for route in ROUTES for name in route.parameters.__struct_fields__}
     bodies = ({}, {"servers": ["s3"]}, {"server": "s2"})
     for endpoint in all_endpoints(admin.operations):
         if endpoint.method == "GET":

@@ -8,20 +8,28 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
+import jsonschema
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import succeed
 from twisted.internet.interfaces import ISSLTransport
 from twisted.internet.testing import StringTransport
 from zope.interface import alsoProvides
 
-from txraft.admin.http.api import ROUTES, SCHEMAS, document
-from txraft.admin.http.endpoints import FILE_TYPE
+from txraft.admin.http import FILE_TYPE
+from txraft.admin.http.api import ROUTES, document
 from txraft.admin.http.gate import Gate
-from txraft.admin.http.schema import problem_with
 from txraft.admin.http.service import AdminResource, AdminSite
 from txraft.admin.operations import Operations
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
+
+DOCUMENT = document()
+
+
+def problems_with(value: object, schema: dict[str, Any]) -> list[str]:
+    """Return why `value` doesn't match a schema of the OpenAPI document."""
+    validator = jsonschema.Draft202012Validator(schema | {"components": DOCUMENT["components"]})
+    return [f"{error.json_path}: {error.message}" for error in validator.iter_errors(value)]
 
 
 @attrs.frozen
@@ -140,18 +148,17 @@ def check(method: str, path: str, answer: Answer) -> None:
     """Check an answer against the OpenAPI document."""
     if not path.startswith("/v1") or method == "HEAD":
         return
-    operation = document()["paths"].get(path, {}).get(method.lower())
+    operation = DOCUMENT["paths"].get(path, {}).get(method.lower())
     if operation is None:
         assert answer.code in (401, 403, 404, 405), answer
-        assert problem_with(answer.json, SCHEMAS["Error"], SCHEMAS) == "", answer
+        assert problems_with(answer.json, {"$ref": "#/components/schemas/Error"}) == [], answer
         return
     content = operation["responses"][str(answer.code)]["content"]
     described = content[answer.headers["Content-Type"]]
     if answer.headers["Content-Type"] == FILE_TYPE:
         assert described == {}
         return
-    problem = problem_with(answer.json, described["schema"], SCHEMAS)
-    assert problem == "", (path, problem, answer)
+    assert problems_with(answer.json, described["schema"]) == [], (path, answer)
 
 
 def started(size: int = 3, passive: int = 0, seed: int = 1, **options: Any) -> tuple[Cluster, Admin]:

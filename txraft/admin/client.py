@@ -27,7 +27,7 @@ from twisted.web.client import URI, RequestGenerationFailed, RequestTransmission
 from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
-from txraft.admin.http.endpoints import FILE_TYPE
+from txraft.admin.http import FILE_TYPE
 from txraft.admin.problems import (
     KINDS_BY_CODE,
     BadAnswer,

@@ -10,6 +10,7 @@ from contextlib import suppress
 from txraft.errors import ConfigError
 from txraft.util.text import decode
 
+MIN_TOKEN_BYTES = 16
 _MAX_BYTES = 1 << 20
 
 
@@ -37,6 +38,19 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
         return decode(content)
     except UnicodeDecodeError as error:
         raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}") from None
+
+
+def read_token(path: str, key: str = "admin_token_file") -> bytes:
+    """
+    Return the token in the file at `path`, without surrounding spaces.
+
+    :param key: the configuration key that names the file, for the error message.
+    :raises ConfigError: the file can't be read, other users can read it, or its content isn't a token.
+    """
+    token = read_private(path, key, forbidden=0o027).strip().encode()
+    if len(token) < MIN_TOKEN_BYTES or not token.isascii() or len(token.split()) != 1:
+        raise ConfigError(f"{key}: {path} must contain one word of {MIN_TOKEN_BYTES} or more ASCII characters")
+    return token
 
 
 def _excused(descriptor: int, path: str) -> int:

@@ -7,17 +7,18 @@ An endpoint reads query parameters, a JSON body or a form with `read_query`, `re
 
 from __future__ import annotations
 
+import functools
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from typing import Any
 from urllib.parse import parse_qs
 
 import attrs
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 
-from txraft.admin.http.schema import Schema, problem_with
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
 from txraft.seams import ISnapshotReader
 
@@ -26,8 +27,6 @@ MAX_BODY_BYTES = 64 * 1024
 
 MAX_DISCARDED_BYTES = 1024 * 1024
 """The server reads and discards up to this much beyond `MAX_BODY_BYTES`, so that it can still answer."""
-
-FILE_TYPE = "application/octet-stream"
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -87,42 +86,40 @@ class Endpoint:
 # -- reading requests
 
 
-def read_query(request: Request, parameters: Mapping[str, Schema]) -> dict[str, Any]:
+def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
     """
     Return the query parameters of `request`, with defaults for absent ones.
 
-    :param parameters: schemas by parameter name. Text becomes an integer or a boolean if the schema says so.
-    :raises BadRequest: a parameter is unknown, repeated, or doesn't match its schema.
-    :raises Forbidden: it returns the content of the log, but the client may only monitor this server.
+    :param fields: the parameters. Text becomes an integer or a boolean if the field is one.
+    :raises BadRequest: a parameter is unknown, repeated, or doesn't match its field.
+    :raises Forbidden: it is marked with `x-returns-data`, but the client may only monitor this server.
     """
-    found = {}
-    for name, value in _decode(request.args or {}).items():
+    parameters, found = properties_of(fields), {}
+    for name, text in _decode(request.args or {}).items():
         if name not in parameters:
             known = f"use {', '.join(parameters)}" if parameters else "this path takes no parameters"
             raise BadRequest(f"{name[:40]}: unknown parameter; {known}")
-        found[name] = _convert(value, parameters[name])
-        problem = problem_with(found[name], parameters[name], at=name)
-        if problem:
-            raise BadRequest(problem)
-        if found[name] and parameters[name].get("x-returns-data") and getattr(request, "is_monitor", False):
+        found[name] = _convert(text, parameters[name]["type"])
+    values = checked(found, fields)
+    for name in found:
+        if values[name] and parameters[name].get("x-returns-data") and getattr(request, "is_monitor", False):
             raise Forbidden(f"{name}: the token is for monitoring only; use the one in admin_token_file")
-    defaults = {name: schema["default"] for name, schema in parameters.items() if "default" in schema}
-    return defaults | found
+    return values
 
 
-def _convert(text: str, schema: Schema) -> object:
-    if schema["type"] == "integer" and re.fullmatch(r"-?[0-9]{1,18}", text):
+def _convert(text: str, json_type: str) -> object:
+    if json_type == "integer" and re.fullmatch(r"-?[0-9]{1,18}", text):
         return int(text)
-    if schema["type"] == "boolean":
+    if json_type == "boolean":
         return {"true": True, "1": True, "false": False, "0": False}.get(text, text)
     return text
 
 
-def read_json(request: Request, schema: Schema, definitions: Mapping[str, Schema]) -> Any:
+def read_json(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
     """
-    Return the JSON value in the body of `request`.
+    Return the JSON object in the body of `request`, with defaults for absent fields.
 
-    :raises BadRequest: the body isn't JSON, isn't declared as JSON, or doesn't match `schema`.
+    :raises BadRequest: the body isn't JSON, isn't declared as JSON, or doesn't match `fields`.
     :raises TooLarge: the body is longer than `MAX_BODY_BYTES`.
     """
     body = _read_body(request)
@@ -139,10 +136,71 @@ def read_json(request: Request, schema: Schema, definitions: Mapping[str, Schema
         raise BadRequest("the body has text that is not UTF-8") from None
     except (ValueError, RecursionError):
         raise BadRequest("the body is not valid JSON") from None
-    problem = problem_with(value, schema, definitions)
-    if problem:
-        raise BadRequest(problem)
-    return value
+    return checked(value, fields)
+
+
+@functools.cache
+def properties_of(fields: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the JSON Schema of each field of a struct, by name."""
+    properties: dict[str, Any] = msgspec.json.schema(fields)["$defs"][fields.__name__]["properties"]
+    return properties
+
+
+def checked(value: object, fields: type[msgspec.Struct]) -> dict[str, Any]:
+    """
+    Return a JSON object with the defaults of `fields`.
+
+    :raises BadRequest: msgspec refuses the value. Its own message has neither the wrong value nor the right choices.
+    """
+    try:
+        return dict(msgspec.to_builtins(msgspec.convert(value, fields)))
+    except msgspec.ValidationError as error:
+        message, _, path = str(error).rpartition(" - at `$.")
+        raise BadRequest(_explain(value, fields, path if message else "") or str(error)) from None
+
+
+def _explain(value: Any, fields: type[msgspec.Struct], path: str) -> str:
+    """Return what is wrong with `value`, in the words of JSON. `path` is msgspec's, such as "servers[1]`"."""
+    properties = properties_of(fields)
+    if not isinstance(value, dict):
+        return _mismatch("the body", value, {"type": "object"})
+    if unknown := [name for name in value if name not in properties]:
+        return f"{unknown[0][:40]}: unknown field; expected {', '.join(properties) or 'an empty object'}"
+    if missing := [each.name for each in msgspec.structs.fields(fields) if each.required and each.name not in value]:
+        return f"{missing[0]}: this field is required"
+    name, is_inside, _ = path.rstrip("`").partition("[")
+    part, schema = value[name], properties[name]
+    if not is_inside:
+        return _mismatch(name, part, schema)
+    if isinstance(part, dict):
+        found = (_mismatch(f"{name}.{key[:40]}", each, schema["additionalProperties"]) for key, each in part.items())
+    else:
+        found = (_mismatch(f"{name}[{number}]", each, schema["items"]) for number, each in enumerate(part))
+    return next(filter(None, found), "")
+
+
+_JSON_TYPES: dict[str, tuple[type, str, str, str, str]] = {
+    "object": (dict, "an object", "minProperties", "maxProperties", " fields"),
+    "array": (list, "an array", "minItems", "maxItems", " items"),
+    "string": (str, "a string", "minLength", "maxLength", " characters"),
+    "integer": (int, "an integer", "minimum", "maximum", ""),
+    "boolean": (bool, "true or false", "", "", ""),
+}
+"""For a type of JSON Schema: its class, its name in a message, the keywords of its bounds, and their unit."""
+
+
+def _mismatch(at: str, value: Any, schema: Mapping[str, Any]) -> str:
+    """Return a message if `value` has the wrong type or size. Of an object or array, it shows only the type."""
+    cls, wanted, lower, upper, unit = _JSON_TYPES.get(schema.get("type", ""), (None, "", "", "", ""))
+    if type(value) is not cls:
+        shown = repr(value[:80] + "..." * (len(value) > 80)) if isinstance(value, str) else json.dumps(value)[:80]
+        shown = {"{": "an object", "[": "an array"}.get(shown[0], shown)
+        return wanted and f"{at}: expected {wanted}, not {shown}"
+    size, least, most = len(value) if isinstance(value, Sized) else value, schema.get(lower), schema.get(upper)
+    if (least is None or size >= least) and (most is None or size <= most):
+        return ""
+    bounds = f"at least {least}" if most is None else f"at most {most}" if least is None else f"{least} to {most}"
+    return f"{at}: expected {bounds}{unit}, not {size}"
 
 
 def read_form(request: Request) -> dict[str, str]:

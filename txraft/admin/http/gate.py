@@ -21,28 +21,13 @@ from typing import Any
 import attrs
 from twisted.web.http import Request
 
-from txraft.admin.private_files import read_private
+from txraft.admin.private_files import read_token as read_token
 from txraft.admin.problems import Forbidden, Unauthorized
-from txraft.errors import ConfigError
 from txraft.net.addresses import is_ip_address, parse_address
 from txraft.net.tcp import certificate_of
 
-MIN_TOKEN_BYTES = 16
 SAFE_METHODS = (b"GET", b"HEAD")
 """Requests with these methods change nothing."""
-
-
-def read_token(path: str, key: str = "admin_token_file") -> bytes:
-    """
-    Return the token in the file at `path`, without surrounding spaces.
-
-    :param key: the configuration key that names the file, for the error message.
-    :raises ConfigError: the file can't be read, other users can read it, or its content isn't a token.
-    """
-    token = read_private(path, key, forbidden=0o027).strip().encode()
-    if len(token) < MIN_TOKEN_BYTES or not token.isascii() or len(token.split()) != 1:
-        raise ConfigError(f"{key}: {path} must contain one word of {MIN_TOKEN_BYTES} or more ASCII characters")
-    return token
 
 
 @attrs.define

@@ -18,8 +18,8 @@ from twisted.web.http import Request
 from twisted.web.template import Element, Tag, XMLString, flattenString, renderer, tags
 
 from txraft.admin.cli.tables import duration
-from txraft.admin.http.api import LOG_PAGE
 from txraft.admin.http.endpoints import Endpoint, Response, read_query, text_problem
+from txraft.admin.http.schema import LogPage
 from txraft.admin.operations import Answer, Operations
 
 PATHS = ("/", "/stat")
@@ -40,7 +40,7 @@ def page_endpoints(operations: Operations) -> list[Endpoint]:
     files = _files()
 
     def log(request: Request) -> Deferred[Response]:
-        query = read_query(request, LOG_PAGE)
+        query = read_query(request, LogPage)
         flat: Deferred[bytes] = flattenString(None, _LogPage(operations.status(), operations.log(**query), query))
         return flat.addCallback(lambda body: Response(200, _HTML, b"<!DOCTYPE html>\n" + body + b"\n"))
 

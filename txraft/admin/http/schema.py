@@ -1,154 +1,246 @@
 """
-The part of JSON Schema that describes the admin API, and a check of values against it.
+The requests and answers of the JSON API, as types. They check requests, and make the schemas of the OpenAPI document.
 
-A schema may have `type` (a name or a list of names), `enum`, `properties`, `required`, `additionalProperties` (False or
-a schema), `items`, `minItems`, `maxItems`, `minLength`, `maxLength`, `minimum`, `maximum`, and `$ref` to a definition.
-`description` and `default` are allowed, and don't restrict the value. Neither does `x-returns-data`. It marks a query
-parameter that a client for monitoring may not use.
+A field with the default `UNSET` may be left out, but can't be null. Answers are built as dicts, in `Operations`. The
+tests check each answer against the document.
 """
 
 from __future__ import annotations
 
-import json
-import types
-import typing
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import attrs
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-Schema = Mapping[str, Any]
-
-_TYPES: dict[str, tuple[type, ...]] = {
-    "object": (dict,),
-    "array": (list, tuple),
-    "string": (str,),
-    "integer": (int,),
-    "number": (int, float),
-    "boolean": (bool,),
-    "null": (type(None),),
-}
-_IN_WORDS = {
-    "object": "an object",
-    "array": "an array",
-    "string": "a string",
-    "integer": "an integer",
-    "number": "a number",
-    "boolean": "true or false",
-    "null": "null",
-}
-_KEYWORDS = {
-    "type", "enum", "properties", "required", "additionalProperties", "items", "minItems", "maxItems", "minLength",
-    "maxLength", "minimum", "maximum", "$ref", "description", "default", "x-returns-data",
-}  # fmt: skip
-_MAX_SHOWN_CHARACTERS = 80
+from txraft.admin.operations import MAX_PAGE
+from txraft.admin.problems import KINDS_BY_CODE
+from txraft.monitoring.monitor import Event, Sample
+from txraft.monitoring.verdict import Verdict
+from txraft.node.comparison_status import ComparisonStatus
+from txraft.node.membership import Constitution
+from txraft.node.snapshot_transfer import TransferStatus
+from txraft.node.status import CatchingUp, MemberStatus, NodeStatus
 
 
-def problem_with(value: object, schema: Schema, definitions: Mapping[str, Schema] | None = None, at: str = "") -> str:
-    """
-    Return why `value` doesn't match `schema`, starting with the path to the wrong part. Empty if the value matches.
-
-    :param definitions: schemas that `$ref` may name, by the last part of the reference.
-    :param at: the path to `value`, for the message. Empty for a whole body.
-    """
-    unknown = sorted(schema.keys() - _KEYWORDS)
-    assert not unknown, f"unknown keywords in a schema: {unknown}"
-    if "$ref" in schema:
-        return problem_with(value, (definitions or {})[schema["$ref"].rpartition("/")[2]], definitions, at)
-    here = at or "the body"
-    names = [schema["type"]] if isinstance(schema.get("type"), str) else schema.get("type", ())
-    if names and not any(_is(value, name) for name in names):
-        return f"{here}: expected {' or '.join(_IN_WORDS[name] for name in names)}, not {_show(value)}"
-    if "enum" in schema and value not in schema["enum"]:
-        return f"{here}: expected one of {', '.join(map(str, schema['enum']))}, not {_show(value)}"
-    if isinstance(value, dict):
-        return _object_problem(value, schema, definitions, at)
-    if isinstance(value, list | tuple):
-        return _array_problem(value, schema, definitions, at)
-    if isinstance(value, str):
-        return _range_problem(here, len(value), schema.get("minLength"), schema.get("maxLength"), " characters")
-    if isinstance(value, int | float):
-        return _range_problem(here, value, schema.get("minimum"), schema.get("maximum"))
-    return ""
+def _about(description: str) -> Meta:
+    return Meta(description=description)
 
 
-def _is(value: object, name: str) -> bool:
-    # In Python, True is an int.
-    return isinstance(value, _TYPES[name]) and (name == "boolean" or not isinstance(value, bool))
+Index = Annotated[int, Meta(ge=0)]
+Server = Annotated[
+    str,
+    Meta(min_length=1, max_length=300),
+    _about("host:port of the Raft port; the port may be left out if it is the same as this server's"),
+]
+Servers = Annotated[list[Server], Meta(max_length=100)]
+SomeServers = Annotated[list[Server], Meta(min_length=1, max_length=100)]
+Replaced = Annotated[
+    dict[str, Server], _about("new server by old server; each new server becomes a voter or learner like the old one")
+]
+Moved = Annotated[dict[str, Server], _about("new address, host:port, by server id")]
+Password = Annotated[str, _about("the hash of the password, scrypt$N$r$p$salt$key; see txraft.sessions.passwords")]
+Seconds = Annotated[float | None, _about("null if the snapshot already existed")]
+if TYPE_CHECKING:
+    Code = str
+else:
+    Code = Literal[tuple(KINDS_BY_CODE)]
 
 
-def _show(value: object) -> str:
-    """Return `value` in short, for a message. Of an object or array, only the type."""
-    for name in ("object", "array"):
-        if _is(value, name):
-            return _IN_WORDS[name]
-    if isinstance(value, str) and len(value) > _MAX_SHOWN_CHARACTERS:
-        return repr(value[:_MAX_SHOWN_CHARACTERS] + "...")
-    return repr(value) if isinstance(value, str) else json.dumps(value)[:_MAX_SHOWN_CHARACTERS]
+class Fields(Struct, forbid_unknown_fields=True):
+    """An object with no other fields than the listed ones."""
 
 
-def _range_problem(here: str, value: float, least: float | None, most: float | None, unit: str = "") -> str:
-    if (least is None or value >= least) and (most is None or value <= most):
-        return ""
-    if least is not None and most is not None:
-        return f"{here}: expected {least} to {most}{unit}, not {value}"
-    bound = f"at least {least}" if least is not None else f"at most {most}"
-    return f"{here}: expected {bound}{unit}, not {value}"
+# -- requests
 
 
-def _object_problem(value: dict[str, Any], schema: Schema, definitions: Mapping[str, Schema] | None, at: str) -> str:
-    properties, rest = schema.get("properties", {}), schema.get("additionalProperties", {})
-    missing = [name for name in schema.get("required", ()) if name not in value]
-    if missing:
-        return f"{_inside(at, missing[0])}: this field is required"
-    for name, part in value.items():
-        if name not in properties and rest is False:
-            known = f"expected {', '.join(properties)}" if properties else "expected an empty object"
-            return f"{_inside(at, name)}: unknown field; {known}"
-        problem = problem_with(part, properties.get(name, rest), definitions, _inside(at, name))
-        if problem:
-            return problem
-    return ""
+class LogPage(Fields):
+    first: Annotated[Index, _about("index of the first entry; by default, the newest are returned")] | UnsetType = UNSET
+    count: Annotated[int, Meta(ge=1, le=MAX_PAGE)] = 50
+    payloads: Annotated[
+        bool, _about("also return the content of the entries"), Meta(extra_json_schema={"x-returns-data": True})
+    ] = False
 
 
-def _array_problem(
-    value: list[Any] | tuple[Any, ...], schema: Schema, definitions: Mapping[str, Schema] | None, at: str
-) -> str:
-    problem = _range_problem(at or "the body", len(value), schema.get("minItems"), schema.get("maxItems"), " items")
-    for number, part in enumerate(value):
-        problem = problem or problem_with(part, schema.get("items", {}), definitions, f"{at}[{number}]")
-    return problem
+class Add(Fields):
+    servers: SomeServers
+    learner: bool = False
 
 
-def _inside(at: str, name: str) -> str:
-    shown = name if len(name) <= 40 else name[:37] + "..."
-    return f"{at}.{shown}" if at else shown
+class Remove(Fields):
+    servers: SomeServers
 
 
-def schema_of(cls: type) -> dict[str, Any]:
-    """Return the schema of what `attrs.asdict` makes of an instance of `cls`."""
-    hints = typing.get_type_hints(cls)
-    properties = {field.name: _schema_of_type(hints[field.name]) for field in attrs.fields(cls)}
-    return closed_object(properties)
+class Replace(Fields):
+    servers: Replaced
 
 
-def closed_object(properties: Mapping[str, Schema]) -> dict[str, Any]:
-    """Return the schema of an object with exactly these fields."""
-    return {
-        "type": "object",
-        "properties": dict(properties),
-        "required": list(properties),
-        "additionalProperties": False,
-    }
+class Move(Fields):
+    servers: Moved
 
 
-def _schema_of_type(hint: Any) -> dict[str, Any]:
-    if isinstance(hint, types.UnionType):
-        [inner] = [part for part in typing.get_args(hint) if part is not type(None)]
-        return {"type": [_schema_of_type(inner)["type"], "null"]}
-    if typing.get_origin(hint) is tuple:
-        return {"type": "array", "items": _schema_of_type(typing.get_args(hint)[0])}
-    if attrs.has(hint):
-        return schema_of(hint)
-    # `number` also lists int. Compare with the last type, so that int becomes `integer`.
-    return {"type": next(name for name, of in _TYPES.items() if hint is of[-1])}
+class DryRun(Fields):
+    add: Servers | UnsetType = UNSET
+    remove: Servers | UnsetType = UNSET
+    learners: Servers | UnsetType = UNSET
+    replace: Replaced | UnsetType = UNSET
+    move: Moved | UnsetType = UNSET
+
+
+class Transfer(Fields):
+    server: Server
+
+
+class Rebuild(Fields):
+    server: Server
+    keep: Annotated[bool, _about("keep the state of this server, and rebuild all others")] = False
+    force: Annotated[bool, _about("keep it even if the server is quarantined")] = False
+
+
+class Backup(Fields):
+    at_least: Index | UnsetType = UNSET
+
+
+class ChangeUser(Fields, kw_only=True):
+    name: str
+    password: Password | UnsetType = UNSET
+    may_write: Annotated[bool, _about("false: the user may only read")] | UnsetType = UNSET
+    prefix: Annotated[str, _about("the user may only use keys that begin like this")] | UnsetType = UNSET
+    may_run_scripts: Annotated[bool, _about("false: the user may not use Lua scripts")] | UnsetType = UNSET
+
+
+class AddUser(ChangeUser, kw_only=True):
+    password: Password
+
+
+class RemoveUser(Fields):
+    name: str
+    last: bool = False
+
+
+# -- answers
+
+
+@attrs.frozen(kw_only=True)
+class Member(MemberStatus):
+    is_leader: bool
+    is_silent: bool
+
+
+@attrs.frozen(kw_only=True)
+class Status(NodeStatus):
+    members: tuple[Member, ...]
+    incarnation: int
+    uptime_s: float
+    refused_names: Annotated[list[str], _about("The names in refused.txt.")]
+    verdict: Verdict
+    hand_over_to: Annotated[str | None, _about("The name of `transfer_to` in release 0.1.")]
+
+
+class Members(Fields):
+    leader_id: str | None
+    members: list[Member]
+
+
+class Changed(Members):
+    notes: list[str]
+
+
+class History(Fields):
+    now_s: float
+    samples: list[Sample]
+    events: list[Event]
+
+
+class Why(Fields):
+    server_id: str
+    waiting_for: list[str]
+
+
+class Entry(Fields):
+    index: Index
+    term: Index
+    kind: Literal["command", "noop", "configuration", "session", "check"]
+    time_ms: Index
+    bytes: Index
+    payload: Annotated[str, _about("the first 4096 bytes as text; only with payloads=true")] | UnsetType = UNSET
+
+
+class Log(Fields):
+    first_index: Index
+    last_index: Index
+    commit_index: Index
+    applied_index: Index
+    entries: list[Entry]
+
+
+class Progress(Fields):
+    leader_id: str | None
+    catching_up: list[CatchingUp]
+    snapshots: list[TransferStatus]
+    hand_over_to: str | None
+
+
+class PlannedServer(Fields):
+    server_id: str
+    is_reachable: bool
+    detail: str
+
+
+class Plan(Fields):
+    before: Constitution
+    after: Constitution
+    servers: list[PlannedServer]
+    refusal: str | None
+    is_quorum_left: bool
+    notes: list[str]
+
+
+class Snapshot(Fields):
+    last_index: Index
+    bytes: Index
+    seconds: Seconds
+    stall_s: Seconds
+
+
+class Compared(Fields):
+    comparison: ComparisonStatus
+    alarms: list[str]
+
+
+class Rebuilding(Fields):
+    index: Index
+
+
+class ReadIndex(Fields):
+    index: Index
+
+
+class User(Fields):
+    name: str
+    has_password: bool
+    may_write: bool
+    prefix: str
+    may_run_scripts: Annotated[bool, _about("only present if it is false")] | UnsetType = UNSET
+
+
+class Users(Fields):
+    users: list[User]
+
+
+class Failure(Fields):
+    code: Code
+    message: Annotated[str, _about("what went wrong")]
+    advice: Annotated[str, _about("what to do next")]
+    leader_id: Annotated[str | None, _about("not_leader: the id of the leader, or null if this server knows none")]
+    leader_admin_address: Annotated[
+        str | None, _about("not_leader: host:port of the leader's admin HTTP; send the request there")
+    ]
+    index: Annotated[Index, _about("outcome_unknown: the entry that may or may not be committed")] | UnsetType = UNSET
+    bound: Annotated[str, _about("overloaded, command_too_large: the limit's key in raft.conf")] | UnsetType = UNSET
+    limit: Annotated[int, _about("overloaded, command_too_large: the limit")] | UnsetType = UNSET
+    size: Annotated[int, _about("command_too_large: size of the command in bytes")] | UnsetType = UNSET
+    allowed: Annotated[list[str], _about("method_not_allowed: the methods that this path supports")] | UnsetType = UNSET
+
+
+class Error(Fields):
+    error: Failure

@@ -22,9 +22,9 @@ from twisted.web.server import Request as SiteRequest
 from zope.interface import implementer
 
 from txraft.admin.connections import Connections, peer_name
+from txraft.admin.http import FILE_TYPE
 from txraft.admin.http.api import api_endpoints, document_endpoint
 from txraft.admin.http.endpoints import (
-    FILE_TYPE,
     MAX_BODY_BYTES,
     MAX_DISCARDED_BYTES,
     AnyResponse,
