@@ -9,11 +9,13 @@ import sys
 import tempfile
 from typing import Any
 
+import pytest
 from twisted.internet.defer import fail
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.admin_stub import Reply, refusal
+from tests.support.processes import free_ports, run
 from tests.support.raftctl import A, B, OperatingTestCase, Terminal, member
 from txraft.admin.cli import membership, raftctl, reconfigure, user
 from txraft.admin.cli.connection import Target, find_target
@@ -96,6 +98,26 @@ class UsageTests(OperatingTestCase):
         self.assertEqual(short, reconfigure.parse(long))
         self.assertEqual((short.server, short.add_servers), (["a:29998"], ["b", "c:1"]))
         self.assertEqual(reconfigure.parse(["-s"]).server, ["localhost:29998"])
+
+
+def test_status_imports_nothing_that_only_servers_or_other_commands_need(tmp_path):
+    program = "import sys; from txraft.admin.cli.raftctl import main; main(sys.argv[1:]); print(*sys.modules)"
+    done = run([sys.executable, "-c", program, "status", "--server", f"127.0.0.1:{free_ports(1)[0]}"], tmp_path)
+    assert "Cannot connect" in done.stderr
+    ours = "testing node storage kv typed server monitoring formats admin.http.api admin.cli.dev admin.manhole"
+    needless = (*(f"txraft.{name}" for name in ours.split()), "lupa", "prometheus_client", "shtab", "msgspec")
+    assert [module for module in done.stdout.split() if module.startswith(needless)] == []
+
+
+def test_help_and_completion_know_every_command_and_its_flags(capsys):
+    assert raftctl.main(["completion", "bash"]) == 0
+    script = capsys.readouterr().out
+    assert all(word in script for word in [*raftctl.COMMANDS, "--plan", "--seeds"])
+    for arguments, words in ((["--help"], raftctl.COMMANDS), (["status", "--help"], ["--token-file"])):
+        with pytest.raises(SystemExit, match="0"):
+            raftctl.main(arguments)
+        shown = capsys.readouterr().out
+        assert all(word in shown for word in words)
 
 
 class TargetTests(SynchronousTestCase):

@@ -123,16 +123,22 @@ class _Parsed(BaseException):
     pass
 
 
-def _flags() -> Iterator[str]:
+def _parser(path: str, arguments: list[str]) -> argparse.ArgumentParser:
     def stop(parser, *arguments, **keywords):
         raise _Parsed(parser)
 
+    try:
+        with mock.patch.object(argparse.ArgumentParser, "parse_known_args", stop):
+            importlib.import_module(path).main(arguments)
+    except _Parsed as parsed:
+        return parsed.args[0]
+
+
+def _flags() -> Iterator[str]:
     for program, path in re.findall(r"(\w+) = (txraft\S+):main", (ROOT / "setup.cfg").read_text()):
-        try:
-            with mock.patch.object(argparse.ArgumentParser, "parse_known_args", stop):
-                importlib.import_module(path).main([])
-        except _Parsed as parsed:
-            yield from _of_parser(program, parsed.args[0])
+        # raftctl declares the arguments of a command only if that command is named.
+        for line in _of_parser(program, _parser(path, [])):
+            yield from _of_parser(program, _parser(path, line.split()[2:3]))
     options = importlib.import_module("txraft.server.tap").Options()
     yield from (f"flag twistd raftcore --{name.rstrip('=')}" for name in options.longOpt)
     yield from (f"flag twistd raftcore -{letter}" for letter in options.shortOpt.replace(":", ""))

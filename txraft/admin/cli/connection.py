@@ -21,7 +21,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoints
-from txraft.admin.http.gate import read_token
+from txraft.admin.private_files import read_token
 from txraft.admin.problems import NoAnswer
 from txraft.config.keys import KEYS, Config
 from txraft.config.plugins import find_state_machine

@@ -1,83 +1,71 @@
 """
 `raftctl`, the command line for operators.
 
-`COMMANDS` lists all commands. Each one needs a function that declares its arguments, and one that runs it.
+`COMMANDS` lists all commands. Only the module of the command that runs is imported.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib
 import sys
-from collections.abc import Callable, Sequence
-
-import attrs
-import shtab
+from collections.abc import Container, Sequence
 
 from txraft import __version__
-from txraft.admin.cli import backup, certs, dev, init, membership, offline, recover, replicas, status, user
-from txraft.admin.cli import manhole_password as manhole_password
-from txraft.testing import command as simulate
+
+COMMANDS = {
+    "health": ("txraft.admin.cli.status", "say whether the cluster is well, and what to do"),
+    "status": ("txraft.admin.cli.status", "show a server's role, term, log and snapshots"),
+    "members": ("txraft.admin.cli.status", "list the leader and the other members"),
+    "why": ("txraft.admin.cli.status", "list what blocks a server at this moment"),
+    "bootstrap": ("txraft.admin.cli.membership", "begin a cluster without a missing server"),
+    "add": ("txraft.admin.cli.membership", "add servers to the cluster"),
+    "remove": ("txraft.admin.cli.membership", "remove servers from the cluster"),
+    "replace": ("txraft.admin.cli.membership", "replace servers by new ones"),
+    "move": ("txraft.admin.cli.membership", "tell the cluster a server's new address"),
+    "transfer": ("txraft.admin.cli.membership", "make another server the leader"),
+    "check": ("txraft.admin.cli.replicas", "compare the states of all servers now"),
+    "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs"),
+    "snapshot": ("txraft.admin.cli.backup", "take a snapshot on a server now"),
+    "backup": ("txraft.admin.cli.backup", "save the state of a running cluster to a file"),
+    "restore": ("txraft.admin.cli.backup", "create a new cluster from a backup"),
+    "recover": ("txraft.admin.cli.recover", "last resort when a majority is lost for good"),
+    "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage"),
+    "log": ("txraft.admin.cli.offline", "print the log entries of a stopped server"),
+    "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
+    "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
+    "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),
+    "dev": ("txraft.admin.cli.dev", "run a test cluster on this machine"),
+    "manhole-password": ("txraft.admin.cli.manhole_password", "set a password for telnet"),
+    "simulate": ("txraft.testing.command", "test simulated clusters under faults"),
+    "completion": ("txraft.admin.cli.raftctl", "print a script for tab completion in a shell"),
+}
+"""
+The module and the line of help for each command.
+
+A module with one command has `add_arguments(parser)` and `run(options)`. One with several has `add_NAME_arguments` and
+`NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for.
+"""
 
 
-@attrs.frozen
-class Command:
-    """
-    One subcommand of `raftctl`.
+def add_completion_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl completion`."""
+    import shtab
 
-    `run` returns the exit status. It returns 0 only if the command did what the user asked for.
-    """
-
-    name: str
-    help: str
-    add_arguments: Callable[[argparse.ArgumentParser], None]
-    run: Callable[[argparse.Namespace], int]
-
-
-def _add_completion_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = 'Example, for your ~/.bashrc: eval "$(raftctl completion bash)"'
     parser.add_argument("shell", choices=shtab.SUPPORTED_SHELLS, help="the shell that you use")
 
 
-def _completion(options: argparse.Namespace) -> int:
-    print(shtab.complete(_make_parser(), options.shell))
+def completion(options: argparse.Namespace) -> int:
+    """Run `raftctl completion`. Return the exit status."""
+    import shtab
+
+    print(shtab.complete(make_parser(), options.shell))
     return 0
 
 
-COMMANDS = (
-    Command("health", "say whether the cluster is well, and what to do", status.add_health_arguments, status.health),
-    Command("status", "show a server's role, term, log and snapshots", status.add_status_arguments, status.status),
-    Command("members", "list the leader and the other members", status.add_members_arguments, status.members),
-    Command("why", "list what blocks a server at this moment", status.add_why_arguments, status.why),
-    Command(
-        "bootstrap",
-        "begin a cluster without a missing server",
-        membership.add_bootstrap_arguments,
-        membership.bootstrap,
-    ),
-    Command("add", "add servers to the cluster", membership.add_add_arguments, membership.add),
-    Command("remove", "remove servers from the cluster", membership.add_remove_arguments, membership.remove),
-    Command("replace", "replace servers by new ones", membership.add_replace_arguments, membership.replace),
-    Command("move", "tell the cluster a server's new address", membership.add_move_arguments, membership.move),
-    Command("transfer", "make another server the leader", membership.add_transfer_arguments, membership.transfer),
-    Command("check", "compare the states of all servers now", replicas.add_check_arguments, replicas.check),
-    Command("rebuild", "replace a server's state that differs", replicas.add_rebuild_arguments, replicas.rebuild),
-    Command("snapshot", "take a snapshot on a server now", backup.add_snapshot_arguments, backup.snapshot),
-    Command("backup", "save the state of a running cluster to a file", backup.add_backup_arguments, backup.backup),
-    Command("restore", "create a new cluster from a backup", backup.add_restore_arguments, backup.restore),
-    Command("recover", "last resort when a majority is lost for good", recover.add_arguments, recover.run),
-    Command("verify", "check a stopped server's data for damage", offline.add_verify_arguments, offline.verify),
-    Command("log", "print the log entries of a stopped server", offline.add_log_arguments, offline.log),
-    Command("user", "list, add, change or remove users", user.add_arguments, user.run),
-    Command("init", "write the configuration of a new cluster", init.add_arguments, init.run),
-    Command("certs", "make certificates to encrypt a cluster", certs.add_arguments, certs.run),
-    Command("dev", "run a test cluster on this machine", dev.add_arguments, dev.run),
-    Command("manhole-password", "set a password for telnet", manhole_password.add_arguments, manhole_password.run),
-    Command("simulate", "test simulated clusters under faults", simulate.add_arguments, simulate.run),
-    Command("completion", "print a script for tab completion in a shell", _add_completion_arguments, _completion),
-)
-
-
-def _make_parser() -> argparse.ArgumentParser:
+def make_parser(wanted: Container[str] = COMMANDS) -> argparse.ArgumentParser:
+    """Return a parser that lists all commands, and knows the arguments of the `wanted` ones."""
     parser = argparse.ArgumentParser(
         prog="raftctl",
         description="Operate a txraft cluster: check its health, change its members, back it up.",
@@ -85,11 +73,13 @@ def _make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"raftctl (txraft) {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    for command in COMMANDS:
-        description = f"{command.help[:1].upper()}{command.help[1:]}."
-        subparser = commands.add_parser(command.name, help=command.help, description=description)
-        command.add_arguments(subparser)
-        subparser.set_defaults(run=command.run)
+    for name, (path, text) in COMMANDS.items():
+        subparser = commands.add_parser(name, help=text, description=f"{text[:1].upper()}{text[1:]}.")
+        if name in wanted:
+            module = vars(importlib.import_module(path))
+            add_arguments = module.get(f"add_{name}_arguments")
+            (add_arguments or module["add_arguments"])(subparser)
+            subparser.set_defaults(run=module[name if add_arguments else "run"])
     return parser
 
 
@@ -99,12 +89,16 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
     :raises SystemExit: the command line is wrong (status 2, for `health` 3), or asks for help (status 0).
     """
+    words = sys.argv[1:] if arguments is None else arguments
+    wanted = [word for word in words if not word.startswith("-")][:1]
     try:
-        return _make_parser().parse_args(arguments)
+        return make_parser(wanted).parse_args(words)
     except SystemExit as end:
         # For a monitor, 2 would mean that the cluster is unavailable.
-        if end.code and [*(sys.argv[1:] if arguments is None else arguments)][:1] == ["health"]:
-            raise SystemExit(status.UNKNOWN) from None
+        if end.code and wanted == ["health"]:
+            from txraft.admin.cli.status import UNKNOWN
+
+            raise SystemExit(UNKNOWN) from None
         raise
 
 
