@@ -41,9 +41,8 @@ def joined(results: Sequence[Result]) -> Result:
     )
 
 
-def set_request(number: int) -> bytes:
-    key = b"key:%012d" % number
-    return b"*3\r\n$3\r\nSET\r\n$16\r\n%b\r\n$100\r\n%b\r\n" % (key, VALUE)
+def set_request(number: int, value: bytes = VALUE) -> bytes:
+    return b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%b\r\n" % (number, len(value), value)
 
 
 def get_request(number: int) -> bytes:

@@ -20,6 +20,8 @@ from txraft.admin.cli.certs import write_certificates
 from txraft.net.client_tls import make_context
 
 ROOT = pathlib.Path(__file__).parents[1]
+CHECKOUT = ROOT
+"""The txraft that the servers run. A benchmark may set it, to measure another version."""
 BANK = ROOT / "examples" / "bank"
 TWISTD = (sys.executable, "-c", "import sys; from twisted.scripts.twistd import run; sys.exit(run())")
 DEADLINE_S = 60.0
@@ -35,6 +37,7 @@ class Server:
     encryption: ssl.SSLContext | None = None
     """How clients connect, if the server needs TLS."""
     metrics_port: int = 0
+    admin_port: int = 0
 
     def connected(self) -> socket.socket:
         """Return a new connection to the port for clients."""
@@ -89,6 +92,7 @@ def cluster(
     encrypts: bool = False,
     prelude: str = "",
     has_metrics: bool = False,
+    has_admin: bool = False,
 ) -> Iterator[list[Server]]:
     """
     Start a new cluster, with the kv machine unless `settings` name another one.
@@ -98,25 +102,28 @@ def cluster(
     :param encrypts: whether servers and clients use TLS.
     :param prelude: Python code that each server runs first.
     :param has_metrics: whether each server has a `metrics_port`.
+    :param has_admin: whether each server has an admin port.
     """
-    ports = free_ports(3 * size)
-    client_ports, rpc_ports, metrics_ports = ports[0::3], ports[1::3], ports[2::3]
+    ports = free_ports(4 * size)
+    rpc_ports = ports[1::4]
     members = ",".join(f"127.0.0.1:{port}" for port in rpc_ports)
-    lines = [f"servers={members}", "interface=127.0.0.1", "http_server_port=off", settings]
+    lines = [f"servers={members}", "interface=127.0.0.1", settings]
     servers: list[Server] = []
     with tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".") as name:
         certs = pathlib.Path(name).absolute() / "certs"
         if encrypts:
             write_certificates(str(certs), [f"127.0.0.1:{port}" for port in rpc_ports], ["client"])
         try:
-            for client_port, rpc_port, metrics_port in zip(client_ports, rpc_ports, metrics_ports, strict=True):
+            for first in range(0, len(ports), 4):
+                client_port, rpc_port, metrics_port, admin_port = ports[first : first + 4]
                 own_lines = [f"{port_key}={client_port}", f"rpc_port={rpc_port}", *lines]
                 own_lines += [f"tls_dir={certs / f'127.0.0.1:{rpc_port}'}"] if encrypts else []
                 own_lines += [f"metrics_port={metrics_port}"] if has_metrics else []
+                own_lines += [f"http_server_port={admin_port if has_admin else 'off'}"]
                 servers.append(
                     _start(pathlib.Path(name).absolute() / str(client_port), client_port, own_lines, prelude)
                 )
-                servers[-1].metrics_port = metrics_port
+                servers[-1].metrics_port, servers[-1].admin_port = metrics_port, admin_port
                 servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)
             yield servers
         finally:
@@ -138,7 +145,7 @@ def launch(directory: pathlib.Path, prelude: str = "") -> subprocess.Popen[bytes
         return subprocess.Popen(
             [*TWISTD[:-1], f"{prelude}\n{TWISTD[-1]}", "-n", "--pidfile=", "raftcore", "--config", "raft.conf"],
             cwd=directory,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT, ROOT / "benchmarks", BANK]))},
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [CHECKOUT, ROOT / "benchmarks", BANK]))},
             stdout=output,
             stderr=output,
         )
