@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import graphlib
 import pathlib
 import sys
 from collections.abc import Iterator
@@ -122,6 +123,17 @@ class ImportTests(SynchronousTestCase):
         ours = [(name, tree) for name, tree, _ in modules() if is_within(name, "txraft")]
         wrong = {name: found for name, tree in ours if (found := wrong_imports(name, tree))}
         self.assertEqual(wrong, {})
+
+    def test_the_modules_of_the_node_import_each_other_in_no_circle(self) -> None:
+        """That holds for imports under `TYPE_CHECKING`, too."""
+        trees = {name: tree for name, tree, _ in modules() if name.startswith("txraft.node.")}
+        homes = {name: name for name in trees} | {"txraft.node.RaftNode": "txraft.node.node"}
+        needs = {
+            name: {homes[path] for found in imported(tree) for path in homes if is_within(found, path)}
+            for name, tree in trees.items()
+        }
+        order = list(graphlib.TopologicalSorter(needs).static_order())
+        self.assertGreater(order.index("txraft.node.node"), order.index("txraft.node.forwarding"))
 
     def test_a_module_that_this_test_does_not_know_is_refused(self) -> None:
         unknown = [

@@ -26,8 +26,8 @@ from txraft.core.messages import HardState, PreVoteResponse, RequestVote, Reques
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import Identity, Recovered, Snapshot
-from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
+from txraft.node.startup import raft_from_disk
 
 TIMEOUT = SETTINGS.max_election_ticks
 

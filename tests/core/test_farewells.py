@@ -32,7 +32,7 @@ from txraft.core.messages import (
 )
 from txraft.core.raft import STRANGER_TIMEOUTS
 from txraft.node import RaftNode
-from txraft.node.membership import contacts
+from txraft.node.links import contacts
 from txraft.testing.checks.invariants import SentMessages
 from txraft.testing.world.cluster import Cluster
 

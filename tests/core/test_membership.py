@@ -25,7 +25,7 @@ from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import AppendEntries, AppendEntriesResponse, PreVoteResponse, RequestVoteResponse
 from txraft.core.quorum import VoteResult, committed_index, vote_result
-from txraft.node.membership import contacts_key
+from txraft.node.links import contacts_key
 from txraft.testing.checks.invariants import ClusterInvariants
 
 

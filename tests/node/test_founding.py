@@ -14,7 +14,8 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import ChangeRefused, OutdatedData, Stopped
 from txraft.interfaces import Identity, Recovered
-from txraft.node.identity import REDIAL_S, without_stored_wish
+from txraft.node.identity import REDIAL_S
+from txraft.node.startup import without_stored_wish
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.network import SimulatedTransport

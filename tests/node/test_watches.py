@@ -22,12 +22,12 @@ class Server:
         self.asked: list[bytes] = []
         self.raft = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
-        self.watches = Watches(self, self.clock)  # type: ignore[arg-type]
+        self.watches = Watches(self, self.query, self.read)  # type: ignore[arg-type]
 
     def live_raft(self) -> Any:
         return self.raft
 
-    def read_many(self, requests: object) -> Deferred[Any]:
+    def read(self) -> Deferred[Any]:
         self.confirmations.append(Deferred())
         return self.confirmations[-1]
 

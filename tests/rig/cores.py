@@ -25,9 +25,9 @@ from txraft.formats.codec import PROTOCOL_VERSION, Hello
 from txraft.interfaces import Identity, ITransport, Recovered, Snapshot
 from txraft.net.handshake import Registry
 from txraft.node.identity import first_membership, known_cluster_id
-from txraft.node.membership import contacts, contacts_key
-from txraft.node.node import raft_from_disk
+from txraft.node.links import contacts, contacts_key
 from txraft.node.settings import NodeSettings
+from txraft.node.startup import raft_from_disk
 from txraft.testing.checks.invariants import ClusterInvariants, check_sent
 
 SETTINGS = replace(core_text.SETTINGS, catch_up_rounds=20)

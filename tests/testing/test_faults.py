@@ -260,7 +260,7 @@ def test_a_server_that_keeps_running_after_a_disk_failure_is_found():
     cluster.servers[leader_id].disk.fail("fdatasync")
     cluster.node(leader_id).propose(b"x").addErrback(lambda failure: None)
     cluster.run(0.1)
-    cluster.node(leader_id).failure = None
+    cluster.node(leader_id)._server.failure = None
     with pytest.raises(InvariantBroken, match="kept running after its disk had failed"):
         faults.restart_failed()
 

@@ -27,7 +27,7 @@ from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
-from txraft.node.membership import ChangePlan, Constitution, already_so
+from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.snapshots import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
@@ -356,7 +356,8 @@ class Operations:
             raise BadRequest(str(error)) from None
         if change.password == "" and change.name != DEFAULT:
             raise BadRequest(f"the user {change.name} needs a password; only the user {DEFAULT} can do without")
-        return self.node.logins.change(change).addCallback(lambda _: self._users())
+        changed: Deferred[Any] = self.node.logins.change(change)
+        return changed.addCallback(lambda _: self._users())
 
     # -- details
 

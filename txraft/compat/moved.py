@@ -16,7 +16,7 @@ _MOVES = {
     ("txraft", "txraft.formats"): "codec framing",
     ("txraft", "txraft.compat"): "defaults renamed",
     ("txraft", "txraft.util"): "clock histogram text watched",
-    ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers",
+    ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity",
     ("txraft.kv", "txraft.kv.store"): (
         "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
         "garbage glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "

@@ -270,6 +270,10 @@ class Reconfiguration:
 
     # -- changes
 
+    def keep_from_voting(self, unfit: Mapping[str, str]) -> None:
+        """Say which of the new servers must not get a vote, and why. This replaces what was said before."""
+        self.unfit = dict(unfit)
+
     def begin(self, change: Change) -> None:
         """
         Begin a change, unless it is already made or in progress.

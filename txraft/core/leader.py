@@ -7,6 +7,7 @@ Sources: Raft paper §5.3, §5.4 and §8; thesis §6.2 (stepping down) and §6.4
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
 
 from txraft.core.chain import CHAIN_START
@@ -75,10 +76,16 @@ class Leader(Role):
         is_recovered = raft.memberships.at(raft.log.last_index - 1).cluster_id != raft.membership.cluster_id
         return raft.all_know_checksums and (is_recovered or not raft.log.chain.last)
 
-    def begin_chain(self) -> None:
-        """Begin the chain of checksums in the middle of a term, unless the leadership is being transferred."""
-        if self.reconfiguration.transfer_to is None:
-            self.append_unreserved(EntryKind.NOOP, CHAIN_START)
+    def begin_elapsed_time(self) -> None:
+        """Begin to count `Raft.elapsed_ms`, unless a leader has done so."""
+        self.raft.elapsed_ms = self.raft.elapsed_ms or 1
+
+    def append_time(self) -> None:
+        """Append an entry that only tells the time, unless this leader takes no commands now."""
+        if self.raft.has_room and not self.reconfiguration.transfer_to:
+            with suppress(UncommittedFull):
+                self.reserve(0, 1)
+                self.propose([b""], EntryKind.NOOP)
 
     def append_configuration(self, membership: Membership) -> None:
         """Append a configuration entry. Its membership is in force at once (paper §6)."""

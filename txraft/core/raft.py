@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from txraft.core.candidate import Candidate, PreCandidate, reported_leaders
+from txraft.core.chain import CHAIN_START
 from txraft.core.errors import InvalidMessage, InvariantBroken, NotLeading
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -155,7 +156,7 @@ class Raft:
     is_disk_full = False
     """The disk had no room for entries. This server writes none until `disk_has_room`, also if it leads."""
     all_know_checksums = False
-    """Set by the owner: if this server is elected, its first entry may begin the chain of checksums."""
+    """See `allow_checksums`."""
     apply_ns = 0
     """Set by the owner: how long the state machine has lately needed for a command, or 0. The leader is told."""
 
@@ -358,6 +359,12 @@ class Raft:
         if self.holds_entries == for_entries:
             self.holds_entries = not for_entries
             self.has_news |= for_entries
+
+    def allow_checksums(self, all_know: bool) -> None:
+        """Say whether all members know checksums. Then a leader begins their chain, unless it is being replaced."""
+        self.all_know_checksums, role = all_know, self.role
+        if all_know and isinstance(role, Leader) and not self.log.chain.last and not role.reconfiguration.transfer_to:
+            role.append_unreserved(EntryKind.NOOP, CHAIN_START)
 
     def restored(self) -> None:
         """The state machine has been restored from the snapshot that this server started with."""

@@ -26,9 +26,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import TYPE_CHECKING
 
-from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
@@ -36,12 +34,8 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES
 from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
+from txraft.node.local_server import LocalServer, Phase
 from txraft.node.pending import Batch, Proposals, Reads
-from txraft.node.status import Phase
-from txraft.seams import ITransport
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
 
 WINDOW = 16
 """How many messages a server may send before the leader answers."""
@@ -278,24 +272,15 @@ class Forwarder:
     """
 
     def __init__(
-        self,
-        node: RaftNode,
-        proposals: Proposals,
-        reads: Reads,
-        transport: ITransport,
-        clock: IReactorTime,
-        rng: random.Random,
+        self, server: LocalServer, proposals: Proposals, reads: Reads, reserve: Callable[..., None], rng: random.Random
     ) -> None:
-        settings = node.settings
+        """:param reserve: see `RaftNode.reserve`."""
+        settings = server.settings
         self.has_sent = False
         self._retry_s = settings.heartbeat_rpc_timeout / 1000
         self.outbox = Outbox(lambda: rng.getrandbits(64), self._retry_s, settings.max_append_bytes)
-        self._node = node
-        self._proposals = proposals
-        self._reads = reads
-        self._transport = transport
-        self._clock = clock
-        self._rng = rng
+        self._server, self._transport, self._clock = server, server.transport, server.clock
+        self._proposals, self._reads, self._reserve, self._rng = proposals, reads, reserve, rng
         self._inbox = Inbox(0)
         self._accepted: list[tuple[str, Propose, int]] = []
         """Sender and message of the commands that are gathered, and how many gathered commands come before them."""
@@ -315,7 +300,7 @@ class Forwarder:
 
     def _patience(self, raft: Raft) -> float:
         """Return the time to compare deadlines with. A server that stops doesn't wait for a new leader."""
-        is_hopeless = self._node.phase is not Phase.RUNNING and raft.leader_id is None
+        is_hopeless = self._server.phase is not Phase.RUNNING and raft.leader_id is None
         return inf if is_hopeless else self._clock.seconds()
 
     def receive(self, raft: Raft, sender: str, message: ClientMessage) -> None:
@@ -342,7 +327,7 @@ class Forwarder:
 
     def make_room(self, size: int, count: int) -> None:
         """:raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded."""
-        settings = self._node.settings
+        settings = self._server.settings
         if count > 1 and size > settings.max_append_bytes:
             # They must be in one message.
             raise CommandTooLarge(size, "max_append_bytes", settings.max_append_bytes)
@@ -353,13 +338,13 @@ class Forwarder:
         """Put the gathered proposals into the outbox: this server doesn't lead, or not since they came."""
         if self._proposals.gathered_count:
             self._accepted.clear()
-            node = self._node
-            refusal, deadline = node.not_leader(raft), node.forward_deadline()
-            self.outbox.add(self._proposals.take_for_leader(refusal, deadline, node.settings.max_append_bytes))
+            server = self._server
+            refusal, deadline = server.not_leader(raft), server.forward_deadline()
+            self.outbox.add(self._proposals.take_for_leader(refusal, deadline, server.settings.max_append_bytes))
 
     def send_proposals(self, raft: Raft) -> None:
         """Send the commands in the outbox to the leader. If this server leads by now, append them."""
-        outbox, node, patience = self.outbox, self._node, self._patience(raft)
+        outbox, server, patience = self.outbox, self._server, self._patience(raft)
         waiting, sent = outbox.expire(patience)
         if outbox.is_overdue(self._clock.seconds()):
             sent += self._settle(raft)
@@ -381,7 +366,7 @@ class Forwarder:
         for batch in sent:
             batch.fail(OutcomeUnknown(0, "the leader did not say whether it has appended it"))
         for batch in waiting:
-            batch.fail(node.not_leader(raft))
+            batch.fail(server.not_leader(raft))
 
     def _settle(self, raft: Raft) -> list[Batch]:
         """Return the batches whose outcome stays unknown, since an old leader hasn't answered."""
@@ -405,7 +390,7 @@ class Forwarder:
         raft = leader.raft
         for batch in self.outbox.take_waiting():
             try:
-                self._node.reserve(batch.size - batch.count * ENTRY_OVERHEAD_BYTES, 0, batch.count, forward=False)
+                self._reserve(batch.size - batch.count * ENTRY_OVERHEAD_BYTES, 0, batch.count, forward=False)
             except Refusal as refusal:
                 batch.fail(refusal)
                 continue
@@ -420,7 +405,7 @@ class Forwarder:
         for request in again:
             self._send(sender, request)
         if self.outbox:
-            self._node.arm_flush()
+            self._server.arm_flush()
         if batch is None:
             return
         if message.outcome is ProposeOutcome.OVERLOADED:
@@ -441,7 +426,7 @@ class Forwarder:
 
     def _on_propose(self, raft: Raft, sender: str, message: Propose) -> None:
         """Gather the commands like those of this server's clients."""
-        node, inbox = self._node, self._inbox
+        server, inbox = self._server, self._inbox
         if message.term != inbox.term:
             return
         if not inbox.accept(sender, message):
@@ -450,11 +435,11 @@ class Forwarder:
             return
         sizes = [len(command) for _, commands in message.runs for command in commands]
         try:
-            leader = node.leadership()
+            leader = server.leadership()
             may_only_listen = raft.is_outsider(sender) and sender in leader.reconfiguration.uninformed
             if raft.term != message.term or sender not in leader.progress or may_only_listen:
-                raise node.not_leader(raft)
-            node.reserve(sum(sizes), 0, len(sizes), forward=False, needs_state=False)
+                raise server.not_leader(raft)
+            self._reserve(sum(sizes), 0, len(sizes), forward=False, needs_state=False)
         except Refusal as refusal:
             self._refuse(refusal, sender, message)
             return
@@ -493,13 +478,13 @@ class Forwarder:
     def request_reads(self, raft: Raft, is_new: bool) -> None:
         """Ask the leader for its read index, if `is_new` says that there are new reads, or if an answer may be lost."""
         reads, leader_id, now = self._reads, raft.leader_id, self._clock.seconds()
-        reads.expire(self._patience(raft), self._node.not_leader(raft))
+        reads.expire(self._patience(raft), self._server.not_leader(raft))
         if leader_id is None or not reads.are_asked:
             return
         if not is_new and (leader_id, raft.term) == self._reads_asked_of and now < self._ask_reads_at:
             return
         if raft.is_outside or self._transport.takes_requests(leader_id) is False:
-            reads.refuse_asked(self._node.not_leader(raft))
+            reads.refuse_asked(self._server.not_leader(raft))
             return
         self._reads_asked_of, self._ask_reads_at = (leader_id, raft.term), now + self._retry_s
         self._read_stream = self._read_stream or self._rng.getrandbits(64)
@@ -508,7 +493,7 @@ class Forwarder:
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
         if message.stream == self._read_stream:
             self._reads.confirm(message.id, message.index)
-            self._node.arm_flush()
+            self._server.arm_flush()
 
     def _on_read_index(self, raft: Raft, sender: str, message: ReadIndex) -> None:
         if isinstance(raft.role, Leader) and sender in raft.role.progress:

@@ -13,25 +13,21 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING
 
 import attrs
 from twisted.internet.defer import Deferred, fail
-from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
+from txraft.compat.moved import also_has_names_of
 from txraft.core import cluster_id as ids
-from txraft.core.log import EntryKind
-from txraft.core.membership import Contact, Membership
-from txraft.core.raft import Raft, decode_memberships
+from txraft.core.leader import Leader
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, OutdatedData, Stopped, StorageError
-from txraft.node.membership import contacts
+from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
-from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport, Recovered
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
+from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
 
 REDIAL_S = 1.2
 """
@@ -58,25 +54,6 @@ def wish_of(settings: NodeSettings) -> str:
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def without_stored_wish(recovered: Recovered) -> Recovered:
-    """
-    Return what is on a disk, without a cluster that was only wished for.
-
-    Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If that is
-    all, the server is empty. The next entry 1 replaces the one on disk.
-    """
-    stored, runs = recovered.identity.cluster_id, recovered.runs
-    if recovered.snapshot is not None or (
-        runs and (runs[-1].last_index > 1 or runs[0].kind != EntryKind.CONFIGURATION)
-    ):
-        return recovered
-    wished = decode_memberships(runs[0].commands)[0].cluster_id if runs else ""
-    if ids.has_epoch(wished) or (ids.has_epoch(stored) and ids.name_of(stored) == wished):
-        return recovered
-    identity = attrs.evolve(recovered.identity, cluster_id=stored if ids.has_epoch(stored) else "")
-    return attrs.evolve(recovered, identity=identity, runs=[], commit_index=0)
-
-
 def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> str:
     """
     Return the id of this server's cluster, as far as it is known now; empty if it isn't.
@@ -99,16 +76,15 @@ def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> s
     return leader.cluster_id if leader is not None else ""
 
 
-def restored_alone(node: RaftNode, restored_name: str) -> Iterator[Reason]:
+def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
     """
     Yield a reason while a restored server lacks all other listed ones. Each of them may have been restored, too.
 
     :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
     """
-    us, raft = node.identity, node.raft
     if raft is None or raft.membership.members != (us.server_id,) or ids.name_of(us.cluster_id) != restored_name:
         return
-    if others := sorted({*node.settings.bootstrap} - {us.server_id}):
+    if others := sorted({*listed} - {us.server_id}):
         sentence = (
             f"This server is a cluster of its own, although `servers` lists {', '.join(others)}. Start the listed "
             "servers with empty data directories, and run `raftctl add`. If you have restored the backup there, too, "
@@ -132,23 +108,26 @@ _MAY_HAVE_DATA = (_Answer.HAS_DATA, _Answer.OLD_RELEASE, _Answer.REFUSES)
 
 
 class Belonging:
-    """Finds the cluster of one server, or bootstraps it. Keeps `RaftNode.identity`, disk and transport in step."""
+    """
+    Finds the cluster of one server, or bootstraps it. Keeps `LocalServer.identity`, disk and transport in step.
 
-    def __init__(
-        self, node: RaftNode, raft: Raft, stored: Identity, store: ILogStore, transport: ITransport, clock: IReactorTime
-    ) -> None:
+    :ivar others: the other listed servers; none if this one isn't listed.
+    """
+
+    def __init__(self, server: LocalServer, raft: Raft, stored: Identity, store: ILogStore) -> None:
         """:raises StorageError: the log has lost all its entries."""
-        self._node, self._raft, self._store, self._transport, self._clock = node, raft, store, transport, clock
+        self._server, self._raft, self._store = server, raft, store
+        self._transport, self._clock = server.transport, server.clock
         self._stored_id = stored.cluster_id
-        self._wish = wish_of(node.settings)
-        self._others = sorted({*node.settings.bootstrap} - {stored.server_id}) if self._wish else []
-        self._waits_until = clock.seconds() + REDIAL_S
+        self._wish = wish_of(server.settings)
+        self.others = sorted({*server.settings.bootstrap} - {stored.server_id}) if self._wish else []
+        self._waits_until = server.clock.seconds() + REDIAL_S
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
         is_empty = not stored.cluster_id and raft.log.last_index == 0
-        cluster_id = "" if is_empty else known_cluster_id(stored, raft, transport)
-        self.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
-        raft.expects_cluster = self.is_waiting
+        cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
+        server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
+        raft.expects_cluster = self._server.is_waiting(raft)
         raft.may_have_lost_log = bool(stored.cluster_id) and raft.log.last_index == 0
         if raft.may_have_lost_log and self._has_bootstrapped_alone:
             raise StorageError(
@@ -157,36 +136,27 @@ class Belonging:
             )
 
     @property
-    def is_waiting(self) -> bool:
-        """Whether this server is empty and listed, so that it may still bootstrap a cluster."""
-        raft = self._raft
-        return bool(self.identity.wish) and raft.log.last_index == 0 and raft.leader_id is None
+    def identity(self) -> Identity:
+        return self._server.identity
 
     @property
     def _has_bootstrapped_alone(self) -> bool:
         """Whether entry 1 named only this data directory. A restored or recovered cluster has another id."""
         return self.identity.cluster_id == first_membership([self.identity]).cluster_id
 
-    def contacts(self) -> tuple[Contact, ...]:
-        """Return the servers to keep links to. Until the log names members, these include the listed ones."""
-        found = contacts(self._raft)
-        if self._raft.membership.members:
-            return found
-        return (*found, *(Contact(other) for other in self._others if other not in {one.server_id for one in found}))
-
     def note(self) -> None:
         """Tell the transport and the disk when the cluster's id has become known. Call this before each write."""
         raft = self._raft
         cluster_id = known_cluster_id(self.identity, raft, self._transport)
         if cluster_id != self.identity.cluster_id:
-            self.identity = attrs.evolve(self.identity, cluster_id=cluster_id, wish="")
+            self._server.identity = attrs.evolve(self.identity, cluster_id=cluster_id, wish="")
             self._transport.join(cluster_id)
         # Entry 1 comes first: if all servers had the id and none had the entry, no server could campaign.
         if cluster_id == self._stored_id or (self._is_writing_entry_1 and raft.log.durable_index == 0):
             return
         # At once: a server that dies before its next write, and is then removed, could never learn that.
         self._stored_id = cluster_id
-        self._store.join(cluster_id).addErrback(self._node.on_failure)
+        self._store.join(cluster_id).addErrback(self._server.on_failure)
         if not self._is_writing_entry_1:
             self._refuse(f"this server has just joined the cluster {cluster_id}")
         while self._requests:
@@ -197,7 +167,7 @@ class Belonging:
     def tick(self) -> None:
         """Bootstrap the cluster, if this server may do so now."""
         raft = self._raft
-        if not self.is_waiting:
+        if not self._server.is_waiting(raft):
             raft.expects_cluster = False
             return
         peers = self._transport.identities()
@@ -205,27 +175,27 @@ class Belonging:
         raft.expects_cluster = _Answer.REFUSES not in answers.values()
         ready = [self.identity, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
         has_waited = self._clock.seconds() >= self._waits_until
-        if len(ready) > len(answers) and (self._others or has_waited):
+        if len(ready) > len(answers) and (self.others or has_waited):
             self._bootstrap(ready)
         elif not self._requests:
             return
         elif obstacles := self._describe(answers, *_MAY_HAVE_DATA):
             self._refuse(f"{obstacles}. A new cluster would be a second one; see `raftctl why`")
-        elif has_waited and CONNECTING not in map(self._transport.link_status, self._others):
+        elif has_waited and CONNECTING not in map(self._transport.link_status, self.others):
             _log.warn("`raftctl bootstrap` leaves servers out: {missing}", missing=self._describe(answers))
             self._bootstrap(ready)
 
     def _answers(self, peers: Mapping[str, Identity]) -> dict[str, _Answer]:
         """Return the answers of the other listed servers, and of any server with data that has connected."""
-        listed = [peers[server_id] for server_id in self._others if server_id in peers]
+        listed = [peers[server_id] for server_id in self.others if server_id in peers]
         # A quicker server may have written the very entry that this one is about to write.
-        ours = first_membership([self.identity, *listed]).cluster_id if len(listed) == len(self._others) else ""
+        ours = first_membership([self.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
         answers = {
             server_id: _Answer.HAS_DATA if ids.has_epoch(peer.cluster_id) else _Answer.OLD_RELEASE
             for server_id, peer in peers.items()
             if peer.cluster_id not in ("", ours)
         }
-        for server_id in self._others:
+        for server_id in self.others:
             link, peer = self._transport.link_status(server_id), peers.get(server_id)
             if link.startswith(REFUSED):
                 answers[server_id] = _Answer.REFUSES
@@ -278,7 +248,7 @@ class Belonging:
         """
         us = self.identity.server_id
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
-        if is_alone and self._node.live_raft() is not None:
+        if is_alone and self._server.live_raft() is not None:
             error = OutdatedData(
                 f"{claimant} belongs to a cluster in which {us} has another data directory. So {us} has lost its data, "
                 "and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what clients "
@@ -286,13 +256,13 @@ class Belonging:
                 f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
             )
             # A supervisor would restart it, and it would serve until the next claim.
-            self._store.bar(str(error)).addErrback(self._node.on_failure)
-            self._node.fail_with(error)
+            self._store.bar(str(error)).addErrback(self._server.on_failure)
+            self._server.fail_with(error)
 
     # -- for operators
 
     def reason(self) -> Reason:
-        """Say what a server waits for while `is_waiting`."""
+        """Say what a server waits for while `LocalServer.is_waiting`."""
         answers = self._answers(self._transport.identities())
         if exists := self._describe(answers, *_MAY_HAVE_DATA):
             sentence = (
@@ -318,3 +288,44 @@ class Belonging:
                 is_broken = answer in (_Answer.SILENT, _Answer.REFUSES) and link != "connected"
                 parts.append(f"{server_id} {answer.value}" + (f" ({link})" if is_broken else ""))
         return "; ".join(parts)
+
+
+Position = tuple[int, int]
+"""A term, and the index of the last entry that is known to be on the disk in that term."""
+
+
+class PeerDisks:
+    """
+    The last known position of each peer's disk. So this server notices a peer that starts with an old copy of its disk.
+
+    A leader learns it from acknowledgements, and remembers it after its leadership. Other servers know at least in
+    which terms a peer has led. Nothing is remembered over a restart.
+    """
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._positions: dict[tuple[str, int], Position] = {}
+
+    def position(self, server_id: str, incarnation: int) -> Position:
+        """Return the last known position of a peer's data directory, or (0, 0)."""
+        if isinstance(self._raft.role, Leader):
+            self.note_followers(self._raft.role)
+        return self._positions.get((server_id, incarnation), (0, 0))
+
+    def note_followers(self, leader: Leader) -> None:
+        """Note what the followers of this leadership have acknowledged."""
+        for server_id, progress in leader.progress.items():
+            if progress.has_answered:
+                self._note(server_id, (leader.term, progress.match_index))
+
+    def note_leader(self) -> None:
+        """Note that the present leader has its term on disk."""
+        if self._raft.leader_id is not None:
+            self._note(self._raft.leader_id, (self._raft.term, 0))
+
+    def _note(self, server_id: str, position: Position) -> None:
+        peer = server_id, self._raft.incarnations.get(server_id, 0)
+        self._positions[peer] = max(position, self._positions.get(peer, (0, 0)))
+
+
+also_has_names_of(__name__, "txraft.node.startup")

@@ -8,9 +8,6 @@ It also does so once a minute while a timer is set.
 
 from __future__ import annotations
 
-import contextlib
-
-from txraft.core.errors import UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
@@ -29,13 +26,8 @@ After a restart of all servers, time goes on from the last entry. So no timer is
 
 def check_timer(raft: Raft, state: State) -> None:
     """If this server leads, append an entry if the machine's timer is due. Call this after each tick."""
-    leader = raft.role
-    if not isinstance(leader, Leader):
-        return
-    if _needs_entry(raft, state) and raft.has_room and not leader.reconfiguration.transfer_to:
-        with contextlib.suppress(UncommittedFull):
-            leader.reserve(0, 1)
-            leader.propose([b""], EntryKind.NOOP)
+    if isinstance(raft.role, Leader) and _needs_entry(raft, state):
+        raft.role.append_time()
 
 
 def _needs_entry(raft: Raft, state: State) -> bool:

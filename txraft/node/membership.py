@@ -1,8 +1,4 @@
-"""
-Changes of the membership and of the leadership: requests that wait for their outcome, and dry runs.
-
-Also what the membership means for a server's links: which peers it talks to.
-"""
+"""Changes of the membership and of the leadership that wait for their outcome."""
 
 from __future__ import annotations
 
@@ -11,11 +7,11 @@ from collections.abc import Callable
 import attrs
 from twisted.internet.defer import Deferred, fail
 
+from txraft.compat.moved import also_has_names_of
 from txraft.core import change as core_change
-from txraft.core.candidate import named_servers
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.membership import Contact, Membership
+from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import (
     ChangeFailed,
@@ -45,7 +41,7 @@ class _Waiter:
 
 
 class PendingChanges:
-    """Changes of the membership and hand-overs of the leadership that wait for their outcome."""
+    """The requests of operators that this server has yet to answer."""
 
     def __init__(self, link_status: Callable[[str], str]) -> None:
         """:param link_status: see `ITransport.link_status`."""
@@ -178,141 +174,4 @@ def _why_not_taken_over(leader: Leader, server_id: str) -> str:
     return f"{sentence}: it lacks {lack} entr{'y' if lack == 1 else 'ies'}" if lack else sentence
 
 
-# -- dry runs
-
-
-@attrs.frozen
-class Constitution:
-    """
-    Who votes, and how many servers may fail.
-
-    :ivar quorum: how many voters must work together to commit.
-    :ivar failures_survived: how many voters may fail while the others go on.
-    """
-
-    voters: tuple[str, ...]
-    learners: tuple[str, ...]
-    quorum: int
-    failures_survived: int
-
-
-@attrs.frozen
-class ChangePlan:
-    """
-    The result of a dry run.
-
-    :ivar before: the constitution now.
-    :ivar after: the constitution after the change. Equal to `before` if nothing would change, or if it is refused.
-    :ivar unproven: addresses by server id, of servers that aren't members yet or would get a new address. Nobody has
-        reached these servers there yet.
-    :ivar refusal: why the change would be refused now; empty if it wouldn't.
-    :ivar already_so: a sentence for each part of the change that would change nothing.
-    """
-
-    before: Constitution
-    after: Constitution
-    unproven: dict[str, str]
-    refusal: str
-    already_so: list[str]
-
-
-def plan_change(leader: Leader, change: Change) -> ChangePlan:
-    """Dry run: return what `leader` would do with `change` now. Nothing is changed."""
-    membership, why = leader.raft.membership, ""
-    before = constitution(membership.voters, membership.learners)
-    try:
-        step = leader.reconfiguration.first_step(change)
-    except core_change.ChangeRefused as error:
-        step, why = None, str(refusal(error))
-    after = before if step is None else constitution(step.wanted_voters, step.wanted_learners)
-    wanted = {server_id: server_id for server_id in (*change.voters, *change.learners)} | dict(change.addresses)
-    unproven = {
-        server_id: address
-        for server_id, address in sorted(wanted.items())
-        if server_id not in membership.members
-        or change.addresses.get(server_id) not in (None, membership.address(server_id))
-    }
-    return ChangePlan(before, after, unproven, why, already_so(membership, change))
-
-
-def already_so(membership: Membership, change: Change) -> list[str]:
-    """Return a sentence for each part of `change` that would change nothing."""
-    voters, learners = {*membership.wanted_voters}, {*membership.wanted_learners}
-    return [
-        *(f"{server_id} is already a voter." for server_id in change.voters if server_id in voters),
-        *(f"{server_id} is already a learner." for server_id in change.learners if server_id in learners),
-        *(
-            f"{server_id} is not a member of this cluster."
-            for server_id in change.removed
-            if server_id not in voters | learners
-        ),
-        *(
-            f"{server_id} already has the address {address}."
-            for server_id, address in change.addresses.items()
-            if server_id in membership.members and membership.address(server_id) == address
-        ),
-    ]
-
-
-def constitution(voters: tuple[str, ...], learners: tuple[str, ...]) -> Constitution:
-    """Return the constitution of a cluster with these members. A majority of the voters decides."""
-    quorum = len(voters) // 2 + 1
-    return Constitution(voters, learners, quorum, len(voters) - quorum)
-
-
-def sentence(membership: Membership) -> str:
-    """Describe a membership in words, for the log."""
-    parts = [f"voters {', '.join(membership.voters) or 'none'}"]
-    if membership.outgoing:
-        parts.append(f"joint with the previous voters {', '.join(membership.outgoing)}")
-    if membership.learners:
-        parts.append(f"learners {', '.join(membership.learners)}")
-    if membership.next_voters:
-        parts.append(f"to become voters {', '.join(membership.next_voters)}")
-    return "; ".join(parts)
-
-
-# -- links
-
-
-def contacts_key(raft: Raft) -> tuple[object, ...]:
-    """Return what `contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
-    index, role = raft.memberships.current_index, raft.role
-    progress_count = len(role.progress) if isinstance(role, Leader) else 0
-    is_committed = raft.commit_index >= index
-    # A leader that has restarted may replace the entry at `index` by another membership.
-    return index, raft.membership, is_committed, raft.leader_id, role.name, progress_count, named_servers(raft)
-
-
-def contacts(raft: Raft) -> tuple[Contact, ...]:
-    """
-    Return the servers that this one keeps a link to, sorted by server id.
-
-    These are the members, including this server if it is one, and also:
-
-    - the previous members, until the current membership is committed;
-    - the leader, which may have removed itself, or may have been added by an entry that isn't here yet;
-    - the servers that others named to this one, which looks for the leader;
-    - at a leader, removed servers that have yet to learn of their removal.
-    """
-    now, before = raft.membership, raft.memberships.at(raft.memberships.current_index - 1)
-    server_ids = {*now.members, raft.leader_id or raft.server_id, *named_servers(raft)}
-    if raft.commit_index < raft.memberships.current_index:
-        server_ids |= {*before.members}
-    is_leading, departing = isinstance(raft.role, Leader), {}
-    if isinstance(raft.role, Leader):
-        server_ids |= raft.role.progress.keys()
-        departing = raft.role.reconfiguration.departing
-    if raft.server_id not in now.members:
-        server_ids.discard(raft.server_id)
-    known = {server_id: now if server_id in now.members else before for server_id in server_ids}
-    return tuple(
-        Contact(
-            server_id,
-            known[server_id].address(server_id),
-            # A removed server may have got another data directory since, and been added in vain.
-            departing[server_id].incarnation if server_id in departing else known[server_id].incarnation(server_id),
-            is_leaving=is_leading and server_id not in now.members,
-        )
-        for server_id in sorted(known)
-    )
+also_has_names_of(__name__, "txraft.node.dry_run", "txraft.node.links", "txraft.node.log_lines")

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import partial, wraps
 from operator import itemgetter
-from typing import Any, Literal, overload
+from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, fail, succeed
@@ -24,64 +24,62 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
+from txraft.compat.moved import also_has_names_of
 from txraft.core.change import Change
 from txraft.core.errors import InvalidMessage, TwoHistories, UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun, Log
-from txraft.core.membership import Contact, Membership
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
+from txraft.core.membership import Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
-from txraft.core.raft import Persist, Raft, RaftSettings
+from txraft.core.raft import Persist, Raft
 from txraft.errors import (
-    NOTHING_DONE,
-    CommandTooLarge,
     DiskFull,
     FatalError,
     HistoryDiffers,
     MachineError,
     NoSpace,
-    NotLeader,
-    OutcomeUnknown,
     OutdatedData,
     Overloaded,
     ProtocolError,
     Refusal,
-    Stopped,
-    StorageError,
 )
 from txraft.interfaces import IStateMachine
 from txraft.node.disk_room import DiskRoom
+from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
-from txraft.node.identity import Belonging, without_stored_wish
-from txraft.node.logins import Logins
+from txraft.node.identity import Belonging, PeerDisks
+from txraft.node.links import Links
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.log_lines import LogLines
 from txraft.node.machine_timers import check_timer
-from txraft.node.membership import (
-    ChangePlan,
-    PendingChanges,
-    contacts_key,
-    plan_change,
-    sentence,
-)
+from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
-from txraft.node.peer_disks import PeerDisks
 from txraft.node.peer_versions import Upgrades
 from txraft.node.pending import Proposals, Reads
 from txraft.node.reason import Check, Reason
 from txraft.node.replicas import Replicas
-from txraft.node.session import Session, has_expired
+from txraft.node.session import Session, repeat_if_unknown
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.slow_leader import SlowLeader
 from txraft.node.snapshots import SnapshotKeeper
+from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import Applier, State
-from txraft.node.status import NodeStatus, Phase, describe, reasons_of
-from txraft.node.timing import TimingLog
+from txraft.node.status import Inspector, NodeStatus
 from txraft.node.watches import Watches
-from txraft.seams import Addresses, Identity, ILogStore, ITransport, Recovered, Snapshot
+from txraft.node.why import timing_of
+from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 
-_NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+
+def _internal(method: Callable[Concatenate[LocalServer, _P], _R]) -> Callable[Concatenate[RaftNode, _P], _R]:
+    """Offer a method of `LocalServer` on the node, where earlier releases had it."""
+    return wraps(method)(lambda node, /, *arguments, **keywords: method(node._server, *arguments, **keywords))
 
 
 class RaftNode(Service):
@@ -93,8 +91,6 @@ class RaftNode(Service):
     Call all methods on the reactor's thread. Every Deferred that a method returns fires exactly once.
 
     :ivar raft: the core; None before the start.
-    :ivar phase: where this server is in its life cycle.
-    :ivar failure: why this server has stopped by itself; None if it hasn't.
     :ivar query: asks the state machine, which may be outdated. `read` makes sure that it isn't.
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
     :ivar checks: functions that tell what else is wrong with this server. Append yours.
@@ -107,12 +103,9 @@ class RaftNode(Service):
     """The leadership of this server that was last asked to confirm reads."""
     # What the last flush saw, to notice changes.
     _role: object = None
-    _logged_leader: tuple[object, ...] = ()
-    _logged_membership_index = -1
-    _peers: tuple[Contact, ...] | None = None
-    _peers_key: tuple[object, ...] = ()
+    _term_and_leader: tuple[object, ...] = ()
 
-    logins: Logins | None = None
+    logins: Any = None
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -134,42 +127,59 @@ class RaftNode(Service):
         self.settings = settings
         self.machine = machine
         self.raft: Raft | None = None
-        self.phase = Phase.NEW
-        self.failure: FatalError | None = None
         self.belonging: Belonging | None = None
-        self.addresses = Addresses()
         self.sessions = SessionTable()
         self._core_settings = settings.for_core()
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
-        self.checks: list[Check] = []
+        self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         # Not `clock.seconds` itself, because the start replaces this method of a reactor.
         self.meters = Meters(lambda: clock.seconds(), getattr(log_store, "sync_times", None))
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
-        self.watches = Watches(self, clock)
-        self._forwarder = Forwarder(self, self._proposals, self._reads, transport, clock, rng)
+        self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
         self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
         self._state = state = State(machine, self.sessions)
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
-        self.snapshots = SnapshotKeeper(self, state, log_store, transport, clock, forker, settings.for_taking())
-        self.replicas = Replicas(self, state, log_store.snapshots, transport, clock, forker)
-        self.upgrades = Upgrades(self, transport)
-        self._is_flush_armed = False
+        self.watches = Watches(server, self.query, partial(self.read_many, ()))
+        self.upgrades = Upgrades(server, machine)
+        self.snapshots = SnapshotKeeper(server, state, log_store, forker, self.snapshot_replaced_log)
+        propose, store = self.propose_check_entry, log_store.snapshots
+        self.replicas = Replicas(server, state, store, self.snapshots, self.upgrades, forker, propose, self.end_reads)
+        self._inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
+        self.checks: list[Check] = self._inspector.checks
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
-        self._logged_roles: set[str] = set()
 
     @property
     def identity(self) -> Identity:
         """This server's cluster, id and data directory. Before the start, only its id is known."""
-        return self.belonging.identity if self.belonging is not None else Identity("", self.settings.server_id, 0)
+        return self._server.identity
+
+    @property
+    def phase(self) -> Phase:
+        """Where this server is in its life cycle."""
+        return self._server.phase
+
+    @property
+    def failure(self) -> FatalError | None:
+        """Why this server has stopped by itself; None if it hasn't."""
+        return self._server.failure
+
+    @property
+    def addresses(self) -> Addresses:
+        """See `advertise`."""
+        return self._server.addresses
+
+    arm_flush, on_failure = _internal(LocalServer.arm_flush), _internal(LocalServer.on_failure)
+    live_raft, leadership = _internal(LocalServer.live_raft), _internal(LocalServer.leadership)
+    not_leader, forward_deadline = _internal(LocalServer.not_leader), _internal(LocalServer.forward_deadline)
 
     # -- proposals
 
@@ -264,7 +274,8 @@ class RaftNode(Service):
             return fail(refusal)
         outcome = self._proposals.gather_many(entries, EntryKind.SESSION, forward)
         if forward:
-            outcome.addErrback(self._repeat, entries, self.forward_deadline())
+            again = partial(self._propose_again, entries)
+            outcome.addErrback(repeat_if_unknown, again, self._clock, self._server.forward_deadline())
         return outcome
 
     def propose_check_entry(self, entry: bytes, forward: bool) -> Deferred[Any]:
@@ -275,29 +286,9 @@ class RaftNode(Service):
             return fail(refusal)
         return self._proposals.gather(entry, EntryKind.CHECK, forward)
 
-    def _repeat(self, failure: Failure, entries: list[bytes], deadline: float) -> Failure | Deferred[Any]:
-        """Propose entries of a session again if their outcome is unknown. They have no effect twice."""
-        if not isinstance(failure.value, OutcomeUnknown):
-            return failure
-        return Deferred.fromCoroutine(self._propose_until_known(entries, deadline, failure.value))
-
-    async def _propose_until_known(self, entries: list[bytes], deadline: float, unknown: OutcomeUnknown) -> Any:
-        while self._clock.seconds() < deadline:
-            try:
-                self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
-                results = await self._proposals.gather_many(entries, EntryKind.SESSION)
-                # An earlier attempt may have been carried out before the session expired.
-                return [Failure(unknown) if has_expired(result) else result for result in results]
-            except OutcomeUnknown as error:
-                unknown = error
-            except NOTHING_DONE:
-                # Nothing was done now, but perhaps before.
-                break
-        raise unknown
-
-    def forward_deadline(self) -> float:
-        """When to give up a request that begins now, if another server leads."""
-        return self._clock.seconds() + self.settings.forward_timeout / 1000
+    def _propose_again(self, entries: list[bytes]) -> Deferred[Any]:
+        self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
+        return self._proposals.gather_many(entries, EntryKind.SESSION)
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
         """
@@ -307,15 +298,15 @@ class RaftNode(Service):
         :param needs_state: whether the results come from this server's state, which a quarantine forbids.
         :raises Refusal: the commands can't be taken; nothing was done.
         """
-        raft = self._running_raft(longest)
-        if self.replicas.is_quarantined and needs_state:
+        raft = self._server.running_raft(longest)
+        if self._server.is_quarantined and needs_state:
             raise self.replicas.refusal(raft)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
-                raise self.not_leader(raft)
+                raise self._server.not_leader(raft)
             self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
-            self.arm_flush()
+            self._server.arm_flush()
             return
         if leader is not self._reserved_by:
             self._forwarder.set_aside(raft)
@@ -328,44 +319,7 @@ class RaftNode(Service):
             leader.reserve(size, count)
         except UncommittedFull:
             raise Overloaded("max_uncommitted_bytes", self.settings.max_uncommitted_bytes) from None
-        self.arm_flush()
-
-    def _running_raft(self, longest: int) -> Raft:
-        """
-        Return the core, for commands and requests of up to `longest` bytes.
-
-        :raises Refusal: this server isn't running, or `longest` is above `max_command_bytes`.
-        """
-        raft = self.raft
-        if raft is None or self.phase is not Phase.RUNNING:
-            raise self._stopped()
-        if longest > self.settings.max_command_bytes:
-            raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
-        return raft
-
-    def leadership(self) -> Leader:
-        """
-        Return the leadership of this server.
-
-        :raises Refusal: this server isn't running, or isn't the leader.
-        """
-        raft = self._running_raft(0)
-        if not isinstance(raft.role, Leader):
-            raise self.not_leader(raft)
-        return raft.role
-
-    def not_leader(self, raft: Raft) -> NotLeader:
-        """The refusal that names the leader, if one is known, and where it serves clients."""
-        leader_id = raft.leader_id
-        if self.belonging is not None and self.belonging.is_waiting and not raft.is_outside:
-            return NotLeader(None, why="no leader is known yet: not all of `servers` have answered; see `raftctl why`")
-        if leader_id is None:
-            return NotLeader(None, why=_NOT_A_MEMBER) if raft.is_outside else NotLeader(None)
-        addresses = self._transport.addresses(leader_id)
-        return NotLeader(leader_id, addresses.client, addresses.admin)
-
-    def _stopped(self) -> Stopped:
-        return Stopped(f"this server has stopped: {self.failure}" if self.failure else "this server is not running")
+        self._server.arm_flush()
 
     def _append_proposals(self, raft: Raft) -> None:
         """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
@@ -390,7 +344,7 @@ class RaftNode(Service):
             self._proposals.appended(first_index, raft.term)
             self._forwarder.appended(role, first_index)
         elif not is_writing:
-            self.arm_flush()
+            self._server.arm_flush()
 
     # -- reads
 
@@ -420,17 +374,17 @@ class RaftNode(Service):
     def _read(self, requests: Sequence[bytes], is_many: bool, forward: bool) -> Deferred[Any]:
         limit = self.settings.max_pending_reads
         try:
-            raft = self._running_raft(max(map(len, requests), default=0))
-            if self.replicas.is_quarantined:
+            raft = self._server.running_raft(max(map(len, requests), default=0))
+            if self._server.is_quarantined:
                 raise self.replicas.refusal(raft)
             if not forward or raft.is_outside:
-                self.leadership()
+                self._server.leadership()
             if self._reads.count and self._reads.count + len(requests) > limit:
                 raise Overloaded("max_pending_reads", limit)
         except Refusal as refusal:
             self.meters.reads_refused += len(requests)
             return fail(refusal)
-        self.arm_flush()
+        self._server.arm_flush()
         return self._reads.add(requests, is_many, forward)
 
     def end_reads(self, refusal: Refusal) -> None:
@@ -444,8 +398,8 @@ class RaftNode(Service):
         if not reads:
             return
         if not isinstance(role, Leader):
-            reads.refuse_new(self.not_leader(raft))
-        is_new = reads.take_new(self.forward_deadline()) is not None
+            reads.refuse_new(self._server.not_leader(raft))
+        is_new = reads.take_new(self._server.forward_deadline()) is not None
         if not isinstance(role, Leader):
             self._forwarder.request_reads(raft, is_new)
         elif reads.are_asked and (is_new or role is not self._reads_requested_of):
@@ -471,7 +425,7 @@ class RaftNode(Service):
         leadership was lost: then the next leader completes the change or drops it.
         """
         try:
-            leader = self.leadership()
+            leader = self._server.leadership()
         except Refusal as refusal:
             return fail(refusal)
         if dry_run:
@@ -485,8 +439,8 @@ class RaftNode(Service):
 
         Fails with `ChangeRefused` if this server or one that answers has data, or with `Stopped`.
         """
-        if self.belonging is None or self.phase is not Phase.RUNNING:
-            return fail(self._stopped())
+        if self.belonging is None or self._server.phase is not Phase.RUNNING:
+            return fail(self._server.stopped())
         return self.belonging.bootstrap()
 
     def transfer_leadership(self, server_id: str) -> Deferred[Membership]:
@@ -497,7 +451,7 @@ class RaftNode(Service):
         `HandOverFailed`.
         """
         try:
-            leader = self.leadership()
+            leader = self._server.leadership()
         except Refusal as refusal:
             return fail(refusal)
         deadline = self._clock.seconds() + 4 * self.settings.max_election_timeout / 1000
@@ -505,7 +459,7 @@ class RaftNode(Service):
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline)
 
     def _begin_change(self, raft: Raft) -> None:
-        self.arm_flush()
+        self._server.arm_flush()
         # Earlier proposals come first in the log. Update the time, or their leases would end up to one tick early.
         self._set_time(raft)
         self._append_proposals(raft)
@@ -521,15 +475,15 @@ class RaftNode(Service):
 
     def status(self) -> NodeStatus:
         """Return what this server is doing and what is pending. Cheap. Works in every phase."""
-        return describe(self, self._store.status(), self.snapshots.status(), self._transport)
+        return self._inspector.status()
 
     def reasons(self) -> list[Reason]:
         """Return each thing that blocks this server. `status` has only their sentences."""
-        return reasons_of(self, self._store.status(), self.snapshots.status(), self._transport)
+        return self._inspector.reasons()
 
     def send_report(self, payload: bytes) -> None:
         """Send a `Report` to the members that understand it. It is lost if a link is down."""
-        raft, known = self.live_raft(), self._transport.identities()
+        raft, known = self._server.live_raft(), self._transport.identities()
         if raft is None:
             return
         for server_id in raft.membership.members:
@@ -543,7 +497,8 @@ class RaftNode(Service):
 
         :param client_address: host:port; empty: unchanged. The same holds for `admin_address`.
         """
-        self.addresses = Addresses(client_address or self.addresses.client, admin_address or self.addresses.admin)
+        old = self.addresses
+        self._server.addresses = Addresses(client_address or old.client, admin_address or old.admin)
         self._transport.advertise(self.addresses)
 
     def when_failed(self) -> Deferred[FatalError]:
@@ -571,7 +526,7 @@ class RaftNode(Service):
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
-            belonging = Belonging(self, raft, recovered.identity, self._store, self._transport, self._clock)
+            belonging = Belonging(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
             self._disk_room, self._peer_disks = DiskRoom(self._store, self._clock), PeerDisks(raft)
             self._transport.set_history(
@@ -580,21 +535,24 @@ class RaftNode(Service):
                 self._peer_disks.position,
                 lambda reason: self.fail_with(OutdatedData(reason)),
             )
-            self._timing_log = TimingLog(self.settings, self._transport)
-            self._transport.set_peers(belonging.contacts())
-            self._transport.start(belonging.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
+            self._log_lines = LogLines(self._server, self._log)
+            self._links = Links(raft, self._transport, belonging.others, self._log_lines.check_timing)
+            self._transport.set_timing(timing_of(self.settings))
+            self._transport.set_peers(self._links.contacts())
+            self._transport.start(self.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
         except Exception:
             self._store.close()
             raise
         self._slow_leader = SlowLeader(self.applier, self._clock)
         self.checks.append(self._slow_leader.reasons)
-        self.raft, self.belonging = raft, belonging
+        self.raft = self._server.raft = raft
+        self.belonging = self._inspector.belonging = belonging
         Service.startService(self)
-        self._enter(Phase.RUNNING)
+        self._server.enter(Phase.RUNNING)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
         self._schedule_tick()
-        self.arm_flush()
+        self._server.arm_flush()
 
     def stopService(self) -> Deferred[None]:
         """
@@ -604,19 +562,19 @@ class RaftNode(Service):
         then fails with `OutcomeUnknown`.
         """
         Service.stopService(self)
-        if self.phase is Phase.NEW:
+        if self._server.phase is Phase.NEW:
             return succeed(None)
-        if self.live_raft() is None:
+        if self._server.live_raft() is None:
             return self._close()
-        self._enter(Phase.DRAINING)
+        self._server.enter(Phase.DRAINING)
         drained = self._within_timeout(self._drained)
         # Not a flush now: the caller may be a callback inside of a flush that still has something to write and to send.
-        self.arm_flush()
+        self._server.arm_flush()
         return drained.addCallback(self._stop)
 
     def _stop(self, _: None) -> Deferred[None]:
         self._end_pending("this server is stopping")
-        self._enter(Phase.CLOSED)
+        self._server.enter(Phase.CLOSED)
         return self._close()
 
     def fail_with(self, error: BaseException) -> None:
@@ -627,11 +585,11 @@ class RaftNode(Service):
             error = HistoryDiffers(self.raft.leader_id, str(error))
             self._store.bar(str(error)).addErrback(self._not_barred)
         failure = error if isinstance(error, FatalError) else FatalError(f"{type(error).__name__}: {error}")
-        self.failure = failure
+        self._server.failure = failure
         if self.on_failing is not None:
             with self._log.failuresHandled("cannot tell the peers why this server stops"):
                 self.on_failing(failure)
-        self._enter(Phase.FAILED)
+        self._server.enter(Phase.FAILED)
         if failure is not error or isinstance(error, MachineError):
             # Other messages say all. The cause of a machine's exception has the traceback into the machine.
             self._log.failure("this server stops: {why}", Failure(error.__cause__ or error), why=str(failure))
@@ -642,21 +600,13 @@ class RaftNode(Service):
     def _not_barred(self, failure: Failure) -> None:
         self._log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
 
-    def _enter(self, phase: Phase) -> None:
-        """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
-        self.phase = max(self.phase, phase)
-
-    def live_raft(self) -> Raft | None:
-        """Return the core while this server may act, which is from the start until it closes or fails; else None."""
-        return self.raft if self.phase is Phase.RUNNING or self.phase is Phase.DRAINING else None
-
     def _note_drained(self) -> None:
         if not self._drained.called:
             self._drained.callback(None)
 
     def _end_pending(self, why: str) -> None:
         """Fail every pending request: this server does nothing more."""
-        stopped = self._stopped()
+        stopped = self._server.stopped()
         self._proposals.refuse_gathered(stopped)
         self._forwarder.end(why, stopped)
         self._proposals.end(why, kept_index=0)
@@ -694,7 +644,7 @@ class RaftNode(Service):
         raft.set_time(self._wall_ms(), int(self._clock.seconds() * 1000))
 
     def _receive(self, sender: str, messages: Sequence[Message | ClientMessage]) -> None:
-        raft = self.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return
         self._set_time(raft)
@@ -710,7 +660,7 @@ class RaftNode(Service):
             self.fail_with(error)
         finally:
             # An armed flush comes at the end of this turn. It takes the gathered proposals along.
-            if (raft.has_news or self._forwarder.has_sent) and not self._is_flush_armed:
+            if (raft.has_news or self._forwarder.has_sent) and not self._server.is_flush_armed:
                 self._flush(is_time_set=True)
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
@@ -721,14 +671,10 @@ class RaftNode(Service):
 
     def _met_peer(self) -> None:
         """A handshake with another server is complete."""
-        self._flush(self._introduce_peers)
-
-    def _introduce_peers(self, raft: Raft) -> None:
-        raft.introduce({server_id: peer.incarnation for server_id, peer in self._transport.identities().items()})
-        self._timing_log.check(raft)
+        self._flush(self._links.introduce)
 
     def _tick(self) -> None:
-        raft = self.live_raft()
+        raft = self._server.live_raft()
         if raft is None or self.belonging is None:
             return
         self._schedule_tick()
@@ -762,19 +708,9 @@ class RaftNode(Service):
 
     # -- the flush
 
-    def arm_flush(self) -> None:
-        """Flush at the end of this reactor turn."""
-        if not self._is_flush_armed and self.raft is not None:
-            self._is_flush_armed = True
-            self._clock.callLater(0, self._armed_flush)
-
-    def _armed_flush(self) -> None:
-        self._is_flush_armed = False
-        self._flush()
-
     def _flush(self, give_input: Callable[[Raft], None] | None = None, is_time_set: bool = False) -> None:
         """Give the core an input, if there is one, and do everything that the core then asks for."""
-        raft = self.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return
         if not is_time_set:
@@ -786,7 +722,7 @@ class RaftNode(Service):
         except Exception as error:
             self.fail_with(error)
             return
-        if self.phase is Phase.DRAINING and not self._has_requests:
+        if self._server.phase is Phase.DRAINING and not self._has_requests:
             self._note_drained()
 
     def _carry_out(self, raft: Raft) -> None:
@@ -817,12 +753,12 @@ class RaftNode(Service):
         self.snapshots.carry_out(raft, ready.snapshots)
         raft.set_room(
             for_commands=not (
-                self.snapshots.limit.is_reached or self._disk_room.problem or self.replicas.is_quarantined
+                self.snapshots.limit.is_reached or self._disk_room.problem or self._server.is_quarantined
             ),
             for_entries=not self.snapshots.limit.is_held,
         )
         if raft.has_news:
-            self.arm_flush()
+            self._server.arm_flush()
 
     def _write(self, persist: Persist) -> None:
         written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
@@ -830,15 +766,10 @@ class RaftNode(Service):
 
     def _not_written(self, failure: Failure) -> None:
         if failure.check(NoSpace) is None:
-            self.on_failure(failure)
-        elif (raft := self.live_raft()) is not None:
+            self._server.on_failure(failure)
+        elif (raft := self._server.live_raft()) is not None:
             # Not a flush now: it would write the term again at once, and fail again.
             raft.write_refused()
-
-    def on_failure(self, failure: Failure) -> None:
-        """Stop for good, because a Deferred has failed that must not."""
-        assert failure.value is not None
-        self.fail_with(failure.value)
 
     def _apply_slice(self, raft: Raft) -> None:
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
@@ -848,12 +779,12 @@ class RaftNode(Service):
         self.applier.apply_until(raft, self._apply_index, deadline)
         self._reads.answer(raft.applied_index, self.query, lambda: self._clock.seconds() >= deadline)
         if self._can_apply(raft):
-            self.arm_flush()
+            self._server.arm_flush()
 
     def _applied(self, raft: Raft, run: EntryRun) -> None:
         if run.kind is EntryKind.CHECK:
             self.replicas.applied(raft, run)
-        elif self.replicas.is_quarantined:
+        elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
 
     def _can_apply(self, raft: Raft) -> bool:
@@ -871,8 +802,12 @@ class RaftNode(Service):
         # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
         assert self.belonging is not None
         self.belonging.note()
-        self._note_peers(raft, self.belonging)
-        self._log_changes(raft)
+        self._links.note()
+        if (raft.term, raft.leader_id) != self._term_and_leader:
+            self._term_and_leader = raft.term, raft.leader_id
+            self._peer_disks.note_leader()
+            self.meters.note_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
+        self._log_lines.note(raft)
 
     def _note_leadership(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
@@ -884,75 +819,13 @@ class RaftNode(Service):
             # Entries up to here are applied soon, and answered then. The rest may wait for a disk that never answers.
             kept_index = min(raft.commit_index, raft.log.durable_index)
             self._proposals.end("the leadership ended before the entry was committed and durable", kept_index)
-            self._reads.leadership_ended(kept_index, self.not_leader(raft))
+            self._reads.leadership_ended(kept_index, self._server.not_leader(raft))
         if isinstance(raft.role, Leader):
             self._forwarder.leadership_began(raft.term)
-
-    def _note_peers(self, raft: Raft, belonging: Belonging) -> None:
-        """Keep links to the right servers."""
-        key = contacts_key(raft)
-        if key == self._peers_key:
-            return
-        self._peers_key = key
-        peers = belonging.contacts()
-        if peers != self._peers:
-            self._peers = peers
-            self._transport.set_peers(peers)
-            self._introduce_peers(raft)
-
-    def _log_changes(self, raft: Raft) -> None:
-        """Log a new membership, and a new role, term or leader."""
-        index = raft.memberships.current_index
-        if index != self._logged_membership_index:
-            self._logged_membership_index = index
-            self._log.info("entry {index}: {membership}", index=index, membership=sentence(raft.membership))
-            self._timing_log.check(raft)
-            if isinstance(raft.role, Leader) and raft.role.reconfiguration.failure:
-                self._log.warn("the members stay as they were: {why}", why=raft.role.reconfiguration.failure)
-        role, leader = raft.role.name, (raft.term, raft.leader_id)
-        if leader != self._logged_leader:
-            self._logged_leader, self._logged_roles = leader, set()
-        # A server that others refuse to elect campaigns several times a second.
-        if role not in self._logged_roles:
-            self._logged_roles.add(role)
-            self._peer_disks.note_leader()
-            self.meters.note_term(raft.term, role == "candidate", raft.leader_id is not None)
-            leader_id = raft.leader_id or "none"
-            self._log.info("{role} in term {term}, leader {leader}", role=role, term=raft.term, leader=leader_id)
 
     def snapshot_replaced_log(self) -> None:
         """A leader's snapshot has replaced this server's log: it may or may not hold what this server proposed."""
         self._proposals.end("a snapshot replaced the log", kept_index=0)
 
 
-def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Random, recovered: Recovered) -> Raft:
-    """
-    Return the core as the disk left it. All of its log is durable.
-
-    :raises StorageError: the log doesn't fit the stored term. One of the two is lost or outdated.
-    """
-    snapshot = recovered.snapshot.meta if recovered.snapshot is not None else None
-    is_at_base = snapshot is not None and snapshot.last_index == recovered.base_index
-    times = (snapshot.time_ms, snapshot.elapsed_ms) if snapshot and is_at_base else ()
-    log = Log(recovered.base_index, recovered.base_term, *times)
-    for run in recovered.runs:
-        log.extend(run)
-    log.take_unwritten()
-    log.made_durable(log.last_index, log.last_term)
-    term = recovered.hard_state.term
-    if term < log.last_term:
-        raise StorageError(
-            f"the log has entries of term {log.last_term}, but the stored term is {term}: the file with term and vote "
-            "is older than the log. Restore that file, or move the data directory away and add this server to the "
-            "cluster again"
-        )
-    return Raft(
-        settings.server_id,
-        core,
-        rng,
-        recovered.hard_state,
-        log,
-        snapshot,
-        incarnation=recovered.identity.incarnation,
-        is_restored=snapshot is None,
-    )
+also_has_names_of(__name__, "txraft.node.startup")

@@ -8,28 +8,25 @@ decision from the log.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from txraft.core.leader import Leader
 from txraft.core.levels import CURRENT, Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_id, machine_name, machine_version
 from txraft.core.raft import Raft
-from txraft.interfaces import ILeveledMachine, IVersionedMachine
-from txraft.seams import ITransport
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
+from txraft.interfaces import ILeveledMachine, IStateMachine, IVersionedMachine
+from txraft.node.local_server import LocalServer
 
 
 class Upgrades:
     """The versions of txraft and of the state machine, on this server and on its peers."""
 
-    def __init__(self, node: RaftNode, transport: ITransport) -> None:
-        self._node = node
-        self._machine: Any = IVersionedMachine(node.machine, None)
+    def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
+        self._server = server
+        self._machine: Any = IVersionedMachine(machine, None)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
-        self._transport = transport
+        self._transport = server.transport
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
         self._version_proposer: Leader | None = None
@@ -40,21 +37,21 @@ class Upgrades:
     @property
     def active_level(self) -> Level:
         """The level that the cluster is known to use already."""
-        raft = self._node.raft
+        raft = self._server.raft
         if raft is None:
             return Level.V0_1
         return Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1
 
     def all_know(self, level: Level) -> bool:
         """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
-        raft = self._node.raft
+        raft = self._server.raft
         if self.active_level >= level:
             return True
         return raft is not None and isinstance(raft.role, Leader) and not self.behind(level)
 
     def behind(self, level: Level) -> list[str]:
         """Return the other members that have a lower level, or that this server hasn't met since its start."""
-        raft = self._node.raft
+        raft = self._server.raft
         if raft is None:
             return []
         known = self._transport.identities()
@@ -65,12 +62,10 @@ class Upgrades:
         """Begin what all members know by now."""
         # Release 0.1 drops the elapsed time of entries, and refuses snapshots that have it. A member without a data
         # directory id has never been there, so it has no old release to upgrade from.
-        is_leading = isinstance(raft.role, Leader)
-        if is_leading and not raft.elapsed_ms and not any(map(raft.membership.incarnation, self.behind(Level.V0_2))):
-            raft.elapsed_ms = 1
-        raft.all_know_checksums = self.active_level >= Level.V0_3 or not self.behind(Level.V0_3)
-        if isinstance(raft.role, Leader) and raft.all_know_checksums and not raft.log.chain.last:
-            raft.role.begin_chain()
+        leader = raft.role if isinstance(raft.role, Leader) else None
+        if leader and not raft.elapsed_ms and not any(map(raft.membership.incarnation, self.behind(Level.V0_2))):
+            leader.begin_elapsed_time()
+        raft.allow_checksums(self.active_level >= Level.V0_3 or not self.behind(Level.V0_3))
         # Release 0.2 may count elapsed time although a member runs 0.1. That member must keep its vote.
         if (level := self.active_level) > max(self._required, Level.V0_2):
             self._required = level
@@ -85,7 +80,7 @@ class Upgrades:
         if self._machine is None or not isinstance(leader, Leader):
             return
         if leader.reconfiguration.catching_up:
-            leader.reconfiguration.unfit = self._unfit(leader)
+            leader.reconfiguration.keep_from_voting(self._unfit(leader))
         upgrade = self._machine.upgrade
         if upgrade is not None and not self._may_change_version(leader):
             upgrade = None
@@ -111,7 +106,7 @@ class Upgrades:
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
-        own = self._node.identity.machine
+        own = self._server.identity.machine
         is_own = self._version_proposer is leader
         needed = machine_version(own) if is_own else self._machine.version_in_force
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
@@ -126,18 +121,20 @@ class Upgrades:
         """Return the members that aren't known to have this server's version, if that isn't in force yet."""
         if self._machine is None or self._machine.upgrade is None:
             return []
-        return [server_id for server_id, found in self._machines(raft).items() if found != self._node.identity.machine]
+        return [
+            server_id for server_id, found in self._machines(raft).items() if found != self._server.identity.machine
+        ]
 
     def outdated(self) -> list[str]:
         """Return the members that are only known to have the version in force, or none at all."""
-        if self._machine is None or self._node.raft is None:
+        if self._machine is None or self._server.raft is None:
             return []
-        in_force = machine_id(machine_name(self._node.identity.machine), self._machine.version_in_force)
-        return [server_id for server_id, found in self._machines(self._node.raft).items() if found in ("", in_force)]
+        in_force = machine_id(machine_name(self._server.identity.machine), self._machine.version_in_force)
+        return [server_id for server_id, found in self._machines(self._server.raft).items() if found in ("", in_force)]
 
     def _machines(self, raft: Raft) -> dict[str, str]:
         """Return the id of each member's state machine. It is empty if this server hasn't met that member."""
-        known = {**self._transport.identities(), raft.server_id: self._node.identity}
+        known = {**self._transport.identities(), raft.server_id: self._server.identity}
         return {
             server_id: known[server_id].machine if server_id in known else "" for server_id in raft.membership.members
         }

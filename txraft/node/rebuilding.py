@@ -15,11 +15,10 @@ Each step follows from the table and the disk. So it goes on after a restart of 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock
-from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -28,12 +27,11 @@ from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
 from txraft.errors import StorageError
 from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer
 from txraft.node.snapshot_taking import SnapshotTaker
+from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import State, prepare
-from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, ITransport, Snapshot
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
+from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, Snapshot
 
 RESEND_S = 1.0
 """How long the leader waits before it offers a snapshot again."""
@@ -52,14 +50,11 @@ class Rebuilder:
     """
 
     def __init__(
-        self, node: RaftNode, state: State, store: ISnapshotStore, clock: IReactorTime, forker: IForker | None
+        self, server: LocalServer, state: State, store: ISnapshotStore, keeper: SnapshotKeeper, forker: IForker | None
     ) -> None:
         self.problem = ""
-        self._node = node
-        self._state = state
-        self._store = store
-        self._clock = clock
-        self._forker = forker
+        self._server, self._clock, self._state = server, server.clock, state
+        self._store, self._keeper, self._forker = store, keeper, forker
         self._saved: tuple[int, int] | None = None
         """The origin of the state that was saved last, and the rebuild that it was saved for."""
         self._saving = DeferredLock()
@@ -83,7 +78,7 @@ class Rebuilder:
 
     async def _save(self, offer: Snapshot, key: tuple[int, int]) -> None:
         archive: Any = ISnapshotArchive(self._store, None)
-        raft, node = self._node.live_raft(), self._node
+        raft = self._server.live_raft()
         if archive is None or raft is None or key == self._saved:
             return
         if self._clock.seconds() < self._retry_at:
@@ -93,7 +88,7 @@ class Rebuilder:
             aside = await archive.set_aside(name, offer.meta.last_index)
             # After a start, the state is still that of the old snapshots.
             if raft.is_restored and raft.applied_index:
-                settings, describe = node.settings.for_taking(), node.snapshots.describe
+                settings, describe = self._server.settings.for_taking(), self._keeper.describe
                 self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
                 await self._taker.take().addBoth(self._released)
         except StorageError as error:
@@ -107,7 +102,7 @@ class Rebuilder:
 
     def _released(self, outcome: Any) -> Any:
         """Apply the entries that have waited for the state."""
-        self._node.arm_flush()
+        self._server.arm_flush()
         return outcome
 
     def _wait(self, error: BaseException) -> None:
@@ -128,7 +123,7 @@ class Rebuilder:
         if failure is not None and isinstance(failure.value, StorageError):
             self._wait(failure.value)
         elif failure is not None:
-            self._node.on_failure(failure)
+            self._server.on_failure(failure)
 
     async def _restore(self, snapshot: Snapshot) -> None:
         try:
@@ -137,12 +132,12 @@ class Rebuilder:
             # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
             await self._store.check(snapshot)
             raise
-        raft, index = self._node.live_raft(), snapshot.meta.last_index
+        raft, index = self._server.live_raft(), snapshot.meta.last_index
         # A newer snapshot may have come meanwhile.
         if raft is not None and index > self._state.origin and index >= raft.log.base_index:
             raft.rewind(index)
-            self._node.snapshots.become(restore)
-            self._node.arm_flush()
+            self._keeper.become(restore)
+            self._server.arm_flush()
             _log.info("the state was rebuilt from the leader's snapshot at entry {index}", index=index)
 
     def stop(self) -> None:
@@ -164,11 +159,8 @@ class _Sending:
 class RebuildSender:
     """Sends this leader's snapshot to servers that are being rebuilt. The core knows nothing of these transfers."""
 
-    def __init__(self, node: RaftNode, store: ISnapshotStore, transport: ITransport, clock: IReactorTime) -> None:
-        self._node = node
-        self._store = store
-        self._transport = transport
-        self._clock = clock
+    def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
+        self._store, self._keeper, self._transport, self._clock = store, keeper, server.transport, server.clock
         self._sending: dict[str, _Sending] = {}
         self._next_at: dict[str, float] = {}
         self._problems: dict[str, str] = {}
@@ -189,7 +181,7 @@ class RebuildSender:
                 self._begin(server_id, index)
 
     def _begin(self, server_id: str, index: int) -> None:
-        snapshots, newest = self._node.snapshots, next(iter(self._store.kept()), None)
+        snapshots, newest = self._keeper, next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= index:
             sending = self._sending[server_id] = _Sending(server_id, newest)
             self._store.open(newest).addCallback(self._send, sending).addBoth(self._end, sending)

@@ -7,12 +7,11 @@ table quarantines refuses its clients and transfers the leadership. It still vot
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
-from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -24,14 +23,14 @@ from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
 from txraft.node.digests import Digest, Digester
 from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer
+from txraft.node.peer_versions import Upgrades
 from txraft.node.reason import Reason
 from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
+from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import State
-from txraft.seams import ISnapshotStore, ITransport, Snapshot
+from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
 
 LOOK_S = 0.1
 """How often a server looks for something to do."""
@@ -51,32 +50,30 @@ _NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
 
 class Replicas:
-    """
-    Compares this server's state with the other members'.
-
-    :ivar is_quarantined: whether this server must give its clients no results.
-    """
+    """Compares this server's state with the other members'."""
 
     _log = Logger()
 
     def __init__(
         self,
-        node: RaftNode,
+        server: LocalServer,
         state: State,
         store: ISnapshotStore,
-        transport: ITransport,
-        clock: IReactorTime,
+        snapshots: SnapshotKeeper,
+        upgrades: Upgrades,
         forker: IForker | None,
+        propose: Callable[..., Deferred[Any]],
+        end_reads: Callable[[Refusal], None],
     ) -> None:
-        self.is_quarantined = False
+        """For `propose` and `end_reads` see `RaftNode.propose_check_entry` and `RaftNode.end_reads`."""
         self.digester = Digester(state, forker)
-        self._node = node
-        self._state = state
+        self._server, self._clock, self._state, self._store = server, server.clock, state, store
+        self._upgrades, self._propose, self._end_reads = upgrades, propose, end_reads
         self._table = state.sessions.comparisons
-        self._store = store
-        self._clock = clock
-        self._rebuilder = Rebuilder(node, state, store, clock, forker)
-        self._sender = RebuildSender(node, store, transport, clock)
+        self._rebuilder = Rebuilder(server, state, store, snapshots, forker)
+        self._sender = RebuildSender(server, store, snapshots)
+        snapshots.is_rebuilding, snapshots.on_restored = lambda: bool(self.rebuild_index), self.restored
+        snapshots.receiver.is_wanted, snapshots.receiver.before_receiving = self.wants, self.before_receiving
         self._report: Report | None = None
         self._digesting: Deferred[Any] | None = None
         self._digested_index = 0
@@ -90,12 +87,17 @@ class Replicas:
         self._stale_since: float | None = None
 
     @property
+    def is_quarantined(self) -> bool:
+        """See `LocalServer`."""
+        return self._server.is_quarantined
+
+    @property
     def _findings(self) -> Findings | None:
-        return self._table.of(self._node.identity.cluster_id)
+        return self._table.of(self._server.identity.cluster_id)
 
     @property
     def _own_alarm(self) -> Alarm | None:
-        findings, identity = self._findings, self._node.identity
+        findings, identity = self._findings, self._server.identity
         alarm = findings.alarms.get(identity.server_id) if findings is not None else None
         return alarm if alarm is not None and alarm.is_about(identity.incarnation) else None
 
@@ -125,7 +127,7 @@ class Replicas:
 
     def refusal(self, raft: Raft) -> Quarantined:
         """Return what a quarantined server tells its clients. It names the leader if that one serves."""
-        findings, leader = self._findings, self._node.not_leader(raft)
+        findings, leader = self._findings, self._server.not_leader(raft)
         alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
         if alarm is not None and alarm.is_quarantined:
             return Quarantined(None)
@@ -150,14 +152,14 @@ class Replicas:
         """A snapshot has replaced the state and the table."""
         self._forget_digest()
         self._digested_index, self._checked_at = 0, self._clock.seconds()
-        assert self._node.raft is not None
-        self._note_quarantine(self._node.raft)
+        assert self._server.raft is not None
+        self._note_quarantine(self._server.raft)
 
     def _note_quarantine(self, raft: Raft) -> None:
         alarm, was_quarantined = self._own_alarm, self.is_quarantined
-        self.is_quarantined = alarm is not None and alarm.is_quarantined
+        self._server.is_quarantined = alarm is not None and alarm.is_quarantined
         if self.is_quarantined and not was_quarantined:
-            self._node.end_reads(self.refusal(raft))
+            self._end_reads(self.refusal(raft))
 
     def _digest(self, raft: Raft, index: int) -> None:
         if self.digester.machine is None:
@@ -184,7 +186,7 @@ class Replicas:
             self._report = msgspec.structs.replace(report, problem=problem, cost_ms=min(cost_ms, 60_000))
 
     def _new_report(self, index: int, **fields: Any) -> Report:
-        identity = self._node.identity
+        identity = self._server.identity
         return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
 
     def _forget_digest(self) -> None:
@@ -237,7 +239,7 @@ class Replicas:
         return [server_id for server_id in findings.sources if server_id in leader.progress]
 
     def _note_staleness(self, raft: Raft, now: float) -> None:
-        if not self._table.needs_check(self._node.identity.cluster_id, _members(raft)):
+        if not self._table.needs_check(self._server.identity.cluster_id, _members(raft)):
             self._stale_since = None
         elif self._stale_since is None:
             self._stale_since = now
@@ -269,7 +271,7 @@ class Replicas:
             self._propose_at = self._clock.seconds() + (RETRY_S if isinstance(outcome, Failure) else 0.0)
 
         self._is_proposing = True
-        self._node.propose_check_entry(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
+        self._propose(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
 
     def _is_check_due(self, leader: Leader, findings: Findings | None, now: float) -> bool:
         raft = leader.raft
@@ -283,7 +285,7 @@ class Replicas:
 
     def _pause_s(self, findings: Findings | None) -> float | None:
         """Return the least time between two checks, by the cost on the slowest server. None: no checks are made."""
-        percent = self._node.settings.check_percent
+        percent = self._server.settings.check_percent
         return _cost_s(findings) * 100 / percent if percent else None
 
     def _awaited(self, raft: Raft, findings: Findings) -> list[str]:
@@ -305,13 +307,13 @@ class Replicas:
             return "this server belongs to no cluster yet"
         if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
             return "the cluster has only one member"
-        upgrades = self._node.upgrades
+        upgrades = self._upgrades
         if not upgrades.all_know(Level.V0_3) and (behind := upgrades.behind(Level.V0_3)):
             return f"{', '.join(behind)} must run txraft {Level.V0_3.release} or later first"
         return ""
 
     def _check_entry(self, raft: Raft) -> Check:
-        return Check(self._node.identity.cluster_id, tuple(raft.membership.halves), _members(raft))
+        return Check(self._server.identity.cluster_id, tuple(raft.membership.halves), _members(raft))
 
     def _advance_rebuilds(self, raft: Raft, findings: Findings, leader: Leader | None) -> None:
         if (index := self.rebuild_index) and _is_up_to_date(raft):
@@ -345,12 +347,12 @@ class Replicas:
         Fails like `RaftNode.propose` without `forward`, or with `CheckRefused`.
         """
         try:
-            raft = self._node.leadership().raft
+            raft = self._server.leadership().raft
         except Refusal as refusal:
             return fail(refusal)
         if why := self._why_no_checks(raft, self._findings):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
-        return self._node.propose_check_entry(encode(self._check_entry(raft)), forward=False).addCallback(self._wait)
+        return self._propose(encode(self._check_entry(raft)), forward=False).addCallback(self._wait)
 
     def _wait(self, _: int) -> Deferred[ComparisonStatus]:
         self._waiters.append(Deferred())
@@ -366,10 +368,10 @@ class Replicas:
         :param force: keep it even if a majority agrees on another state.
         """
         try:
-            entry = self._rebuild_entry(self._node.leadership().raft, server_id, keep, force)
+            entry = self._rebuild_entry(self._server.leadership().raft, server_id, keep, force)
         except Refusal as refusal:
             return fail(refusal)
-        return self._node.propose_check_entry(encode(entry), forward=False)
+        return self._propose(encode(entry), forward=False)
 
     def _rebuild_entry(self, raft: Raft, server_id: str, keep: bool, force: bool) -> Rebuild:
         members, findings = _members(raft), self._findings
@@ -400,7 +402,7 @@ class Replicas:
 
     def status(self) -> ComparisonStatus:
         """Return what the comparisons have found. Works in every phase."""
-        raft, findings = self._node.raft, self._findings
+        raft, findings = self._server.raft, self._findings
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
         why, pause_s = self._why_no_checks(raft, findings), self._pause_s(findings)

@@ -11,9 +11,10 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from txraft.errors import NOTHING_DONE, AnswerNotKept, SessionExpired
+from txraft.errors import NOTHING_DONE, AnswerNotKept, OutcomeUnknown, SessionExpired
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]
 """See `RaftNode.propose_in_session`."""
@@ -93,6 +94,28 @@ class Session:
             if failure.check(AnswerNotKept) or not (command.attempts or command.is_unknown):
                 self.give_up(sequence)
         return failure
+
+
+def repeat_if_unknown(
+    failure: Failure, propose: Callable[[], Deferred[Any]], clock: IReactorTime, deadline: float
+) -> Any:
+    """Propose entries of a session again while their outcome is unknown. They have no effect twice."""
+    if not isinstance(failure.value, OutcomeUnknown):
+        return failure
+
+    async def repeat(unknown: OutcomeUnknown) -> Any:
+        while clock.seconds() < deadline:
+            try:
+                # An earlier attempt may have been carried out before the session expired.
+                return [Failure(unknown) if has_expired(result) else result for result in await propose()]
+            except OutcomeUnknown as error:
+                unknown = error
+            except NOTHING_DONE:
+                # Nothing was done now, but perhaps before.
+                break
+        raise unknown
+
+    return Deferred.fromCoroutine(repeat(failure.value))
 
 
 def has_expired(result: object) -> bool:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, fail, inlineCallbacks, maybeDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from txraft.core.leader import Leader
@@ -22,13 +22,11 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
-from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings, TakingStatus
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshot_taking import SnapshotTaker, TakingStatus
 from txraft.node.snapshot_transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.node.state import Restore, State, prepare
-from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, ITransport, Snapshot
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
+from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 
 _log = Logger()
 
@@ -95,29 +93,31 @@ class _Waiter:
 
 
 class SnapshotKeeper:
-    """The snapshots of one server."""
+    """
+    The snapshots of one server.
+
+    :ivar is_rebuilding: returns whether this server waits for a snapshot that replaces its state.
+    :ivar on_restored: called when a snapshot has become the state.
+    """
 
     def __init__(
         self,
-        node: RaftNode,
+        server: LocalServer,
         state: State,
         log_store: ILogStore,
-        transport: ITransport,
-        clock: IReactorTime,
         forker: IForker | None,
-        settings: TakingSettings,
+        on_log_replaced: Callable[[], None],
     ) -> None:
         """:param forker: see `SnapshotTaker`."""
-        self._node = node
-        self._state = state
-        self._log_store = log_store
+        self._server, self._clock, self._state = server, server.clock, state
+        self._log_store, self._on_log_replaced = log_store, on_log_replaced
+        self.is_rebuilding: Callable[[], bool] = lambda: False
+        self.on_restored: Callable[[], None] = lambda: None
         self._store: ISnapshotStore = log_store.snapshots
-        self._clock = clock
-        self._sender = SnapshotSender(self._store, transport, clock, self._take_in_time)
-        self.receiver = SnapshotReceiver(self._store, state, clock, node.live_raft, self._install, node.fail_with)
-        self.receiver.is_wanted = lambda offer: node.replicas.wants(offer)
-        self.receiver.before_receiving = lambda raft, offer: node.replicas.before_receiving(raft, offer)
-        self.taker = SnapshotTaker(state, self._store, self._describe, clock, forker, settings)
+        store, clock = self._store, server.clock
+        self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
+        self.receiver = SnapshotReceiver(store, state, clock, server.live_raft, self._install, server.fail_with)
+        self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings.for_taking())
         self.limit = LogLimit()
         self._applied = LogGrowth()
         self._restore_stall_s: float | None = None
@@ -130,15 +130,15 @@ class SnapshotKeeper:
         """Begin to restore the state machine from the newest snapshot on disk. None: there is nothing to restore."""
         if snapshot is not None:
             prepared = prepare(self._store, self._state, snapshot)
-            prepared.addCallback(self._start_from).addErrback(self._node.on_failure)
+            prepared.addCallback(self._start_from).addErrback(self._server.on_failure)
 
     def _start_from(self, restore: Restore) -> None:
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         # A leader may have sent a newer snapshot meanwhile. Then the machine has that one's state.
         if raft is not None and not raft.is_restored:
             self.become(restore)
             raft.restored()
-            self._node.arm_flush()
+            self._server.arm_flush()
 
     @property
     def has_news(self) -> bool:
@@ -154,7 +154,7 @@ class SnapshotKeeper:
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
         # A wrong state must not spread. It could become the majority's.
-        self._sender.carry_out(leader, () if self._node.replicas.is_quarantined else wanted)
+        self._sender.carry_out(leader, () if self._server.is_quarantined else wanted)
         kept = self._store.kept()
         newest = kept[0] if kept else None
         if newest is not None:
@@ -172,11 +172,11 @@ class SnapshotKeeper:
     def _compact(self, raft: Raft, snapshot: Snapshot) -> None:
         before = raft.log.base_index
         if raft.compact(snapshot.meta.last_index):
-            self._log_store.compact(raft.log.first_index).addErrback(self._node.on_failure)
+            self._log_store.compact(raft.log.first_index).addErrback(self._server.on_failure)
         if raft.log.base_index == before + raft.settings.max_dropped_entries:
             # There may be more to drop.
             self._compacted = ()
-            self._node.arm_flush()
+            self._server.arm_flush()
 
     def stop(self) -> Deferred[None]:
         """Stop taking, sending and receiving. Fires with None when that is done. Never fails."""
@@ -193,7 +193,7 @@ class SnapshotKeeper:
 
         Fails with `SnapshotRefused`, or with the error that ended the attempt. The server goes on in both cases.
         """
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
         if not raft.is_restored:
@@ -202,21 +202,21 @@ class SnapshotKeeper:
         return maybeDeferred(self.taker.take).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
-        self._node.arm_flush()
+        self._server.arm_flush()
         return snapshot
 
     def _describe(self) -> SnapshotMeta:
-        if self._node.replicas.rebuild_index:
+        if self.is_rebuilding():
             # It would pass for the snapshot that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         return self.describe()
 
     def describe(self) -> SnapshotMeta:
         """Return what a snapshot of the present state stands for."""
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             raise SnapshotRefused("this server is not running")
-        return dataclasses.replace(raft.snapshot_meta(), machine=self._node.identity.machine)
+        return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
         """Called at every flush, even if nothing was applied: a failed attempt becomes due again after some time."""
@@ -238,7 +238,7 @@ class SnapshotKeeper:
             if is_needed:
                 self._take_in_time()
 
-        if self._node.live_raft() is None:
+        if self._server.live_raft() is None:
             return succeed(None)
         # If the directory of the snapshots can't be used, the next snapshot says so.
         return self._log_store.restore_files().addCallbacks(take_if, lambda _: None)
@@ -251,25 +251,25 @@ class SnapshotKeeper:
 
         :param restore: makes it the state; None if this server has all entries of the snapshot.
         """
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return
         try:
             if raft.install_snapshot(snapshot.meta):
-                self._log_store.reset(snapshot.meta).addErrback(self._node.on_failure)
+                self._log_store.reset(snapshot.meta).addErrback(self._server.on_failure)
                 assert restore is not None, snapshot.meta
                 self.become(restore)
-                self._node.snapshot_replaced_log()
+                self._on_log_replaced()
         except Exception as error:
-            self._node.fail_with(error)
+            self._server.fail_with(error)
             raise
-        self._node.arm_flush()
+        self._server.arm_flush()
 
     def become(self, restore: Restore) -> None:
         """Replace the state by the one of a snapshot."""
         began = self._clock.seconds()
         restore()
-        self._node.replicas.restored()
+        self.on_restored()
         self._restore_stall_s = stall_s = self._clock.seconds() - began
         if stall_s >= NOTABLE_STALL_S:
             _log.warn(
@@ -293,9 +293,9 @@ class SnapshotKeeper:
             # That one had begun before the entry was applied. The next one begins now.
             snapshot = yield self.take()
         assert snapshot.meta.last_index >= at_least, (snapshot.meta.last_index, at_least)
-        if self._node.live_raft() is None:
+        if self._server.live_raft() is None:
             raise SnapshotRefused("this server is stopping")
-        if self._node.replicas.is_quarantined:
+        if self._server.is_quarantined:
             raise SnapshotRefused("the state of this server differs from the others'; back up another server")
         reader = yield self._store.open(snapshot)
         return HeldSnapshot(snapshot, reader)
@@ -311,7 +311,7 @@ class SnapshotKeeper:
         return snapshot
 
     def _when_applied(self, index: int) -> Deferred[None]:
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
         if raft.applied_index >= index:
@@ -322,7 +322,7 @@ class SnapshotKeeper:
         return reached
 
     def _give_up(self, index: int) -> None:
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         applied_index = raft.applied_index if raft is not None else 0
         why = f"entry {index} was not applied within {APPLIED_WITHIN_S:.0f} s; this server has applied {applied_index}"
         self._end_waiters(lambda waiter: waiter.index == index, SnapshotRefused(why))
@@ -342,7 +342,7 @@ class SnapshotKeeper:
 
     def status(self) -> SnapshotsStatus:
         """Return what snapshots there are, and which are on their way."""
-        raft, kept = self._node.live_raft(), self._store.kept()
+        raft, kept = self._server.live_raft(), self._store.kept()
         newest = kept[0] if kept else None
         return SnapshotsStatus(
             index=newest.meta.last_index if newest else 0,

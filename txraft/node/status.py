@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
-from typing import TYPE_CHECKING
-
 import attrs
 
 from txraft import __version__
@@ -13,25 +10,16 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
+from txraft.node import why
 from txraft.node.comparison_status import ComparisonStatus
-from txraft.node.reason import Reason
-from txraft.node.snapshots import SnapshotsStatus
-from txraft.node.why import reasons
-from txraft.seams import ITransport, StorageStatus
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
-
-
-class Phase(IntEnum):
-    """The life cycle of a server. It only goes forward."""
-
-    NEW = 0
-    RUNNING = 1
-    DRAINING = 2
-    """The server answers pending requests and takes no new ones."""
-    CLOSED = 3
-    FAILED = 4
+from txraft.node.identity import Belonging
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.peer_versions import Upgrades
+from txraft.node.reason import Check, Reason
+from txraft.node.replicas import Replicas
+from txraft.node.snapshots import SnapshotKeeper, SnapshotsStatus
+from txraft.seams import ILogStore, StorageStatus
+from txraft.sessions.table import SessionTable
 
 
 @attrs.frozen
@@ -125,64 +113,85 @@ class NodeStatus:
         return self.transfer_to
 
 
-def describe(node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus, transport: ITransport) -> NodeStatus:
-    """Return the status of `node`. Works in every phase."""
-    raft, server_id = node.raft, node.settings.server_id
-    if raft is None:
+@attrs.define
+class Inspector:
+    """Collects the status and the reasons from the parts of a server. Works in every phase."""
+
+    server: LocalServer
+    store: ILogStore
+    sessions: SessionTable
+    snapshots: SnapshotKeeper
+    replicas: Replicas
+    upgrades: Upgrades
+    belonging: Belonging | None = None
+    checks: list[Check] = attrs.field(factory=list)
+
+    def status(self) -> NodeStatus:
+        """See `RaftNode.status`."""
+        server, storage, snapshots = self.server, self.store.status(), self.snapshots.status()
+        raft, server_id = server.raft, server.settings.server_id
+        if raft is None:
+            return NodeStatus(
+                server_id, "", "stopped", 0, None, 0, 0, 0, 0, 0, 0, 0, (), (), None, storage, snapshots, (), ""
+            )
+        comparison = self.replicas.status()
+        is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
+        leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
         return NodeStatus(
-            server_id, "", "stopped", 0, None, 0, 0, 0, 0, 0, 0, 0, (), (), None, storage, snapshots, (), ""
+            server_id=server_id,
+            cluster_id=server.identity.cluster_id,
+            role=_role(server, raft),
+            term=raft.term,
+            leader_id=None if is_stopped else raft.leader_id,
+            first_index=raft.log.first_index,
+            log_entries=raft.log.last_index - raft.log.base_index,
+            last_index=raft.log.last_index,
+            durable_index=raft.log.durable_index,
+            commit_index=raft.commit_index,
+            applied_index=raft.applied_index,
+            sessions=len(self.sessions),
+            members=tuple(_member(server, raft, server_id) for server_id in raft.membership.members),
+            catching_up=tuple(_catching_up(raft, leader)) if leader else (),
+            transfer_to=leader.reconfiguration.transfer_to if leader else None,
+            storage=storage,
+            snapshots=snapshots,
+            waiting_for=tuple(reason.sentence for reason in self._reasons(storage, snapshots, comparison)),
+            failure=str(server.failure) if server.failure else "",
+            comparison=comparison,
         )
-    is_stopped = node.phase in (Phase.DRAINING, Phase.CLOSED)
-    leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
-    return NodeStatus(
-        server_id=node.settings.server_id,
-        cluster_id=node.identity.cluster_id,
-        role=_role(node, raft),
-        term=raft.term,
-        leader_id=None if is_stopped else raft.leader_id,
-        first_index=raft.log.first_index,
-        log_entries=raft.log.last_index - raft.log.base_index,
-        last_index=raft.log.last_index,
-        durable_index=raft.log.durable_index,
-        commit_index=raft.commit_index,
-        applied_index=raft.applied_index,
-        sessions=len(node.sessions),
-        members=tuple(_member(node, raft, transport, server_id) for server_id in raft.membership.members),
-        catching_up=tuple(_catching_up(raft, leader)) if leader else (),
-        transfer_to=leader.reconfiguration.transfer_to if leader else None,
-        storage=storage,
-        snapshots=snapshots,
-        waiting_for=tuple(reason.sentence for reason in reasons_of(node, storage, snapshots, transport)),
-        failure=str(node.failure) if node.failure else "",
-        comparison=node.replicas.status(),
-    )
+
+    def reasons(self) -> list[Reason]:
+        """Return each thing that blocks this server; nothing if it is healthy."""
+        return self._reasons(self.store.status(), self.snapshots.status(), self.replicas.status())
+
+    def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
+        server, raft = self.server, self.server.raft
+        if server.failure is not None:
+            code = "log_differs" if isinstance(server.failure, HistoryDiffers) else "failed"
+            return [Reason(code, f"This server has failed: {server.failure}.", is_out=True)]
+        if raft is None or self.belonging is None or server.phase is not Phase.RUNNING:
+            return [Reason("not_running", "This server is not running.", is_out=True)]
+        found = [*why.differences(compared), *self.replicas.reasons(), *why.storage_problems(raft, storage, snapshots)]
+        if server.is_waiting(raft):
+            found.append(self.belonging.reason())
+        else:
+            found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
+        return [*found, *why.delays(server, raft), *(reason for check in self.checks for reason in check())]
 
 
-def reasons_of(
-    node: RaftNode, storage: StorageStatus, snapshots: SnapshotsStatus, transport: ITransport
-) -> list[Reason]:
-    """Return each thing that blocks `node`; nothing if it is healthy. Works in every phase."""
-    if node.failure is not None:
-        code = "log_differs" if isinstance(node.failure, HistoryDiffers) else "failed"
-        return [Reason(code, f"This server has failed: {node.failure}.", is_out=True)]
-    if node.raft is None or node.phase is not Phase.RUNNING:
-        return [Reason("not_running", "This server is not running.", is_out=True)]
-    return list(reasons(node, node.raft, transport, storage, snapshots))
-
-
-def _role(node: RaftNode, raft: Raft) -> str:
-    if node.failure is not None:
+def _role(server: LocalServer, raft: Raft) -> str:
+    if server.failure is not None:
         return "failed"
-    if node.phase is not Phase.RUNNING:
+    if server.phase is not Phase.RUNNING:
         return "stopped"
     if not raft.membership.members:
         return "passive"
     return raft.role.name if raft.server_id in raft.membership.members else "removed"
 
 
-def _member(node: RaftNode, raft: Raft, transport: ITransport, server_id: str) -> MemberStatus:
-    is_own = server_id == raft.server_id
-    served = node.addresses if is_own else transport.addresses(server_id)
+def _member(server: LocalServer, raft: Raft, server_id: str) -> MemberStatus:
+    is_own, transport = server_id == raft.server_id, server.transport
+    served = server.addresses if is_own else transport.addresses(server_id)
     met = transport.identities().get(server_id)
     match_index, lag, silent_s = None, None, None
     if is_own:
@@ -190,7 +199,7 @@ def _member(node: RaftNode, raft: Raft, transport: ITransport, server_id: str) -
     elif isinstance(raft.role, Leader):
         progress = raft.role.progress[server_id]
         match_index, lag = progress.match_index, raft.log.last_index - progress.match_index
-        silent_s = progress.silent_ticks * node.settings.tick_s
+        silent_s = progress.silent_ticks * server.settings.tick_s
     return MemberStatus(
         server_id=server_id,
         address=raft.membership.address(server_id),

@@ -13,17 +13,15 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from txraft.node.local_server import LocalServer
 from txraft.node.pending import answer_of
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
@@ -46,9 +44,11 @@ class _Watch:
 class Watches:
     """The watches of one server."""
 
-    def __init__(self, node: RaftNode, clock: IReactorTime) -> None:
-        self._node = node
-        self._clock = clock
+    def __init__(
+        self, server: LocalServer, query: Callable[[bytes], object], read: Callable[[], Deferred[Any]]
+    ) -> None:
+        """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
+        self._server, self._clock, self._query, self._read = server, server.clock, query, read
         # The query that was evaluated least recently comes first.
         self._waiting: OrderedDict[Deferred[Any], _Watch] = OrderedDict()
         self._evaluation: IDelayedCall | None = None
@@ -69,7 +69,7 @@ class Watches:
 
         :param is_news: whether the caller wants this answer.
         """
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         assert raft is not None
         waiter: Deferred[Any] = Deferred(self._waiting.__delitem__)
         self._waiting[waiter] = _Watch(request, is_news, raft.applied_index)
@@ -89,7 +89,7 @@ class Watches:
     def _evaluate(self) -> None:
         """Evaluate queries for one slice."""
         self._evaluation = None
-        raft = self._node.live_raft()
+        raft = self._server.live_raft()
         if raft is None:
             return
         began = now = self._clock.seconds()
@@ -101,7 +101,7 @@ class Watches:
 
     def _evaluate_first(self, applied_index: int) -> None:
         waiter, watch = next(iter(self._waiting.items()))
-        answer = answer_of(self._node.query, watch.request)
+        answer = answer_of(self._query, watch.request)
         if isinstance(answer, Exception):
             del self._waiting[waiter]
             waiter.errback(answer)
@@ -116,7 +116,7 @@ class Watches:
         self._confirmation = None
         if self._waiting:
             self._is_confirming = True
-            self._node.read_many(()).addCallbacks(self._confirmed, self._not_confirmed)
+            self._read().addCallbacks(self._confirmed, self._not_confirmed)
 
     def _confirmed(self, _: object) -> None:
         self._is_confirming = False

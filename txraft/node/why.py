@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from itertools import zip_longest
-from typing import TYPE_CHECKING
 
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
 from txraft.core.change import newcomers
@@ -21,13 +20,11 @@ from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
+from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.settings import NodeSettings
 from txraft.node.snapshots import SnapshotsStatus
-from txraft.node.timing import late_heartbeats
-from txraft.seams import ITransport, StorageStatus
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
+from txraft.seams import ITransport, StorageStatus, Timing
 
 NOTABLE_S = 0.1
 """A disk write or an answer that takes longer than this is worth a sentence. Busy servers always wait for some."""
@@ -36,12 +33,8 @@ STALLED_S = 2.0
 """A server whose disk write takes this long counts as failed."""
 
 
-def reasons(
-    node: RaftNode, raft: Raft, transport: ITransport, storage: StorageStatus, snapshots: SnapshotsStatus
-) -> Iterator[Reason]:
-    """Yield each thing that blocks a running server; nothing if it is healthy."""
-    yield from differences(node.replicas.status())
-    yield from node.replicas.reasons()
+def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsStatus) -> Iterator[Reason]:
+    """Yield what is wrong with this server's disk, log and snapshots."""
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
         is_stalled = storage.write_seconds >= STALLED_S
@@ -50,9 +43,12 @@ def reasons(
         sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
         yield Reason("disk_full", sentence, is_out=True)
     yield from _snapshot_problems(raft, snapshots)
-    if node.belonging is not None and node.belonging.is_waiting:
-        yield node.belonging.reason()
-    elif raft.server_id not in raft.membership.members:
+
+
+def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -> Iterator[Reason]:
+    """Yield what is wrong with this server's place in its cluster. For `old_machines` see `Upgrades.missing`."""
+    transport = server.transport
+    if raft.server_id not in raft.membership.members:
         yield Reason("not_a_member", _not_a_member(raft, transport), is_out=True)
     elif raft.membership.incarnation(raft.server_id) not in (0, raft.incarnation):
         sentence = (
@@ -65,14 +61,42 @@ def reasons(
     else:
         yield from _voters_down(raft, transport)
         if isinstance(raft.role, Leader):
-            yield from _leading(node, raft, raft.role, transport)
-    for server_id, sentence in late_heartbeats(raft, node.settings, transport).items():
+            yield from _leading(server, raft, raft.role, old_machines)
+
+
+def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
+    """Yield late heartbeats, and a state machine that is behind."""
+    for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason("late_heartbeats", sentence, server_id)
     if raft.applied_index < min(raft.commit_index, raft.log.durable_index):
         what = _entries(raft.applied_index + 1, raft.commit_index)
         yield _waits("slow_machine", f"The state machine is behind: {what} committed but not applied yet.")
-    for check in node.checks:
-        yield from check()
+
+
+def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
+    """Return a sentence for each voter whose heartbeats are too late for others, by server id."""
+    known = {**server.transport.timings(), raft.server_id: timing_of(server.settings)}
+    voters = [(server_id, known[server_id]) for server_id in raft.membership.members if server_id in known]
+    voters = [(server_id, timing) for server_id, timing in voters if raft.membership.is_voter(server_id)]
+    sentences = {}
+    for leader_id, leader in voters:
+        hasty = [
+            f"{server_id} waits only {timing.election_ms} ms for one"
+            for server_id, timing in voters
+            if server_id != leader_id and 0 < timing.election_ms <= leader.heartbeat_ms
+        ]
+        if hasty:
+            sentences[leader_id] = (
+                f"{leader_id} sends a heartbeat every {leader.heartbeat_ms} ms, but {' and '.join(hasty)}. So the "
+                f"cluster can lose its leader over and over when {leader_id} leads. Use the same heartbeat_rate and "
+                "min_election_timeout in raft.conf on all servers, and restart them."
+            )
+    return sentences
+
+
+def timing_of(settings: NodeSettings) -> Timing:
+    """Return what this server tells its peers of its timeouts."""
+    return Timing(settings.heartbeat_rate, settings.min_election_timeout)
 
 
 def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
@@ -253,7 +277,8 @@ def _link(transport: ITransport, server_id: str) -> str:
 # -- leading
 
 
-def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
+def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list[str]) -> Iterator[Reason]:
+    transport = server.transport
     if raft.log.term(raft.commit_index) != raft.term:
         sentence = (
             "This leader has committed nothing in its term yet. Until it has, it answers no reads and begins no "
@@ -261,9 +286,9 @@ def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) 
         )
         yield Reason("nothing_committed", sentence, is_out=True, grace_s=STALLED_S)
     if raft.commit_index < raft.log.last_index:
-        yield from _uncommitted(node, raft, leader, transport)
+        yield from _uncommitted(server, raft, leader, transport)
     if leader.reads.is_under_way:
-        yield from _unconfirmed(node, raft, leader, transport)
+        yield from _unconfirmed(server, raft, leader, transport)
     for server_id, progress in sorted(leader.progress.items()):
         if raft.membership.is_voter(server_id) and progress.state is ReplicationState.SNAPSHOT:
             sentence = (
@@ -273,9 +298,9 @@ def _leading(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) 
             yield Reason("far_behind", sentence, server_id, is_out=True)
     if raft.membership.is_changing:
         yield from (_waits("membership_change", sentence) for sentence in _change(raft, leader, transport))
-    if missing := node.upgrades.missing(raft):
+    if old_machines:
         # The verdict ignores this. A rolling upgrade waits for "healthy" after each server.
-        sentence = f"A new version of the state machine waits for {', '.join(missing)}."
+        sentence = f"A new version of the state machine waits for {', '.join(old_machines)}."
         yield Reason("machine_upgrade", sentence, grace_s=math.inf)
     heir = leader.reconfiguration.transfer_to
     if heir is not None:
@@ -329,37 +354,37 @@ def _entries(first: int, last: int) -> str:
     return f"entry {first} is" if first == last else f"entries {first} to {last} are"
 
 
-def _silence(node: RaftNode, progress: Progress) -> str:
-    return f"was last heard from {progress.silent_ticks * node.settings.tick_s:.2f} s ago"
+def _silence(server: LocalServer, progress: Progress) -> str:
+    return f"was last heard from {progress.silent_ticks * server.settings.tick_s:.2f} s ago"
 
 
-def _is_late(node: RaftNode, ticks: int) -> bool:
-    return ticks * node.settings.tick_s >= NOTABLE_S
+def _is_late(server: LocalServer, ticks: int) -> bool:
+    return ticks * server.settings.tick_s >= NOTABLE_S
 
 
-def _uncommitted(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
+def _uncommitted(server: LocalServer, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
     last = raft.log.last_index
     what = f"{_entries(raft.commit_index + 1, last).capitalize()} not committed yet"
     for server_id, progress in sorted(leader.progress.items()):
         is_behind = raft.membership.is_voter(server_id) and progress.match_index < last
-        if is_behind and _is_late(node, progress.stalled_ticks):
+        if is_behind and _is_late(server, progress.stalled_ticks):
             sentence = (
                 f"{what}: {server_id}{_link(transport, server_id)} has entries up to {progress.match_index}, and "
-                f"{_silence(node, progress)}{_snapshot(progress)}."
+                f"{_silence(server, progress)}{_snapshot(progress)}."
             )
             yield _waits("uncommitted", sentence, server_id)
-    if raft.log.durable_index < last and _is_late(node, raft.write_age_ticks or 0):
+    if raft.log.durable_index < last and _is_late(server, raft.write_age_ticks or 0):
         yield _waits("uncommitted", f"{what}: this server's own disk has entries up to {raft.log.durable_index}.")
 
 
-def _unconfirmed(node: RaftNode, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
+def _unconfirmed(server: LocalServer, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
     """Name the voters that haven't confirmed the leadership since the last read arrived."""
     for server_id, progress in sorted(leader.progress.items()):
         is_behind = raft.membership.is_voter(server_id) and progress.confirmed_round < leader.reads.round
-        if is_behind and _is_late(node, progress.silent_ticks):
+        if is_behind and _is_late(server, progress.silent_ticks):
             sentence = (
                 f"Reads wait for a majority to confirm this leader: {server_id}{_link(transport, server_id)} hasn't "
-                f"yet, and {_silence(node, progress)}."
+                f"yet, and {_silence(server, progress)}."
             )
             yield _waits("reads_wait", sentence, server_id)
 

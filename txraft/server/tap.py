@@ -560,7 +560,8 @@ def make_node(
     )
     # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
-    node.checks.append(functools.partial(restored_alone, node, cluster_id_of(config.cluster_name, [config.server_id])))
+    restored_name = cluster_id_of(config.cluster_name, [config.server_id])
+    node.checks.append(lambda: restored_alone(node.identity, node.raft, node.settings.bootstrap, restored_name))
     return node
 
 

@@ -19,8 +19,8 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState, Message, PreVoteResponse, RequestVoteResponse
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.interfaces import Identity, Recovered
-from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
+from txraft.node.startup import raft_from_disk
 from txraft.testing.checks.invariants import check_sent
 
 SETTINGS = replace(core_text.SETTINGS, max_append_bytes=9, max_inflight_bytes=10, max_uncommitted_bytes=1000)

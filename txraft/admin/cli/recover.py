@@ -39,7 +39,7 @@ from txraft.core.messages import HardState
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
-from txraft.node.membership import sentence
+from txraft.node.log_lines import sentence
 from txraft.seams import Identity, Recovered
 from txraft.storage import bar
 from txraft.storage.store import LogStore

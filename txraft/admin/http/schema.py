@@ -17,7 +17,7 @@ from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.monitor import Event, Sample
 from txraft.monitoring.verdict import Verdict
 from txraft.node.comparison_status import ComparisonStatus
-from txraft.node.membership import Constitution
+from txraft.node.dry_run import Constitution
 from txraft.node.snapshot_transfer import TransferStatus
 from txraft.node.status import CatchingUp, MemberStatus, NodeStatus
 

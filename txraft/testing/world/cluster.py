@@ -24,8 +24,8 @@ from txraft.core.raft import Raft
 from txraft.errors import StorageError
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
-from txraft.node.node import raft_from_disk
 from txraft.node.settings import NodeSettings
+from txraft.node.startup import raft_from_disk
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.testing.checks.bootstrap import SecondCluster

@@ -1,0 +1,85 @@
+"""Decides which servers this one keeps a link to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from txraft.core.candidate import named_servers
+from txraft.core.leader import Leader
+from txraft.core.membership import Contact
+from txraft.core.raft import Raft
+from txraft.seams import ITransport
+
+
+class Links:
+    """Tells the transport which peers the core needs, and the core which data directories these have."""
+
+    def __init__(self, raft: Raft, transport: ITransport, listed: Sequence[str], met: Callable[[Raft], None]) -> None:
+        self._raft, self._transport, self._listed, self._met = raft, transport, listed, met
+        self._peers: tuple[Contact, ...] | None = None
+        self._key: tuple[object, ...] = ()
+
+    def contacts(self) -> tuple[Contact, ...]:
+        """Return the servers to keep links to. Until the log names members, these include the listed ones."""
+        found = contacts(self._raft)
+        if self._raft.membership.members:
+            return found
+        return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
+
+    def note(self) -> None:
+        """Keep links to the right servers. Call this at every flush."""
+        if (key := contacts_key(self._raft)) == self._key:
+            return
+        self._key = key
+        if (peers := self.contacts()) != self._peers:
+            self._peers = peers
+            self._transport.set_peers(peers)
+            self.introduce(self._raft)
+
+    def introduce(self, raft: Raft) -> None:
+        """Tell the core what the handshakes have said."""
+        raft.introduce({server_id: peer.incarnation for server_id, peer in self._transport.identities().items()})
+        self._met(raft)
+
+
+def contacts_key(raft: Raft) -> tuple[object, ...]:
+    """Return what `contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
+    index, role = raft.memberships.current_index, raft.role
+    progress_count = len(role.progress) if isinstance(role, Leader) else 0
+    is_committed = raft.commit_index >= index
+    # A leader that has restarted may replace the entry at `index` by another membership.
+    return index, raft.membership, is_committed, raft.leader_id, role.name, progress_count, named_servers(raft)
+
+
+def contacts(raft: Raft) -> tuple[Contact, ...]:
+    """
+    Return the servers that this one keeps a link to, sorted by server id.
+
+    These are the members, including this server if it is one, and also:
+
+    - the previous members, until the current membership is committed;
+    - the leader, which may have removed itself, or may have been added by an entry that isn't here yet;
+    - the servers that others named to this one, which looks for the leader;
+    - at a leader, removed servers that have yet to learn of their removal.
+    """
+    now, before = raft.membership, raft.memberships.at(raft.memberships.current_index - 1)
+    server_ids = {*now.members, raft.leader_id or raft.server_id, *named_servers(raft)}
+    if raft.commit_index < raft.memberships.current_index:
+        server_ids |= {*before.members}
+    is_leading, departing = isinstance(raft.role, Leader), {}
+    if isinstance(raft.role, Leader):
+        server_ids |= raft.role.progress.keys()
+        departing = raft.role.reconfiguration.departing
+    if raft.server_id not in now.members:
+        server_ids.discard(raft.server_id)
+    known = {server_id: now if server_id in now.members else before for server_id in server_ids}
+    return tuple(
+        Contact(
+            server_id,
+            known[server_id].address(server_id),
+            # A removed server may have got another data directory since, and been added in vain.
+            departing[server_id].incarnation if server_id in departing else known[server_id].incarnation(server_id),
+            is_leaving=is_leading and server_id not in now.members,
+        )
+        for server_id in sorted(known)
+    )

@@ -1,0 +1,122 @@
+"""What all parts of a node share: who this server is, its core, and whether it may still act."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
+from txraft.node.settings import NodeSettings
+from txraft.seams import Addresses, Identity, ITransport
+
+_NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
+
+
+class Phase(IntEnum):
+    """The life cycle of a server. It only goes forward."""
+
+    NEW = 0
+    RUNNING = 1
+    DRAINING = 2
+    """The server answers pending requests and takes no new ones."""
+    CLOSED = 3
+    FAILED = 4
+
+
+class LocalServer:
+    """
+    This server, as its parts see it. The parts know nothing else of `RaftNode`.
+
+    :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas`.
+    """
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        transport: ITransport,
+        clock: IReactorTime,
+        flush: Callable[[], None],
+        fail_with: Callable[[BaseException], None],
+    ) -> None:
+        self.settings, self.transport, self.clock = settings, transport, clock
+        self._flush, self.fail_with = flush, fail_with
+        self.identity = Identity("", settings.server_id, 0)
+        self.addresses = Addresses()
+        self.raft: Raft | None = None
+        self.phase = Phase.NEW
+        self.failure: FatalError | None = None
+        self.is_quarantined = self.is_flush_armed = False
+
+    def enter(self, phase: Phase) -> None:
+        """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
+        self.phase = max(self.phase, phase)
+
+    def live_raft(self) -> Raft | None:
+        """Return the core while this server may act, which is from the start until it closes or fails; else None."""
+        return self.raft if self.phase is Phase.RUNNING or self.phase is Phase.DRAINING else None
+
+    def arm_flush(self) -> None:
+        """Flush at the end of this reactor turn."""
+        if not self.is_flush_armed and self.raft is not None:
+            self.is_flush_armed = True
+            self.clock.callLater(0, self._armed_flush)
+
+    def _armed_flush(self) -> None:
+        self.is_flush_armed = False
+        self._flush()
+
+    def on_failure(self, failure: Failure) -> None:
+        """Stop for good, because a Deferred has failed that must not."""
+        assert failure.value is not None
+        self.fail_with(failure.value)
+
+    def running_raft(self, longest: int) -> Raft:
+        """
+        Return the core, for commands and requests of up to `longest` bytes.
+
+        :raises Refusal: this server isn't running, or `longest` is above `max_command_bytes`.
+        """
+        raft = self.raft
+        if raft is None or self.phase is not Phase.RUNNING:
+            raise self.stopped()
+        if longest > self.settings.max_command_bytes:
+            raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
+        return raft
+
+    def leadership(self) -> Leader:
+        """
+        Return the leadership of this server.
+
+        :raises Refusal: this server isn't running, or isn't the leader.
+        """
+        raft = self.running_raft(0)
+        if not isinstance(raft.role, Leader):
+            raise self.not_leader(raft)
+        return raft.role
+
+    def not_leader(self, raft: Raft) -> NotLeader:
+        """The refusal that names the leader, if one is known, and where it serves clients."""
+        leader_id = raft.leader_id
+        if self.is_waiting(raft) and not raft.is_outside:
+            return NotLeader(None, why="no leader is known yet: not all of `servers` have answered; see `raftctl why`")
+        if leader_id is None:
+            return NotLeader(None, why=_NOT_A_MEMBER) if raft.is_outside else NotLeader(None)
+        addresses = self.transport.addresses(leader_id)
+        return NotLeader(leader_id, addresses.client, addresses.admin)
+
+    def stopped(self) -> Stopped:
+        """The refusal of a server that isn't running."""
+        return Stopped(f"this server has stopped: {self.failure}" if self.failure else "this server is not running")
+
+    def forward_deadline(self) -> float:
+        """When to give up a request that begins now, if another server leads."""
+        return self.clock.seconds() + self.settings.forward_timeout / 1000
+
+    def is_waiting(self, raft: Raft) -> bool:
+        """Whether this server is empty and listed, so that it may still bootstrap a cluster."""
+        return bool(self.identity.wish) and raft.log.last_index == 0 and raft.leader_id is None

@@ -1,0 +1,66 @@
+"""Makes the core from what a server finds on its disk."""
+
+from __future__ import annotations
+
+import random
+
+import attrs
+
+from txraft.core import cluster_id as ids
+from txraft.core.log import EntryKind, Log
+from txraft.core.raft import Raft, RaftSettings, decode_memberships
+from txraft.errors import StorageError
+from txraft.node.settings import NodeSettings
+from txraft.seams import Recovered
+
+
+def without_stored_wish(recovered: Recovered) -> Recovered:
+    """
+    Return what is on a disk, without a cluster that was only wished for.
+
+    Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If that is
+    all, the server is empty. The next entry 1 replaces the one on disk.
+    """
+    stored, runs = recovered.identity.cluster_id, recovered.runs
+    if recovered.snapshot is not None or (
+        runs and (runs[-1].last_index > 1 or runs[0].kind != EntryKind.CONFIGURATION)
+    ):
+        return recovered
+    wished = decode_memberships(runs[0].commands)[0].cluster_id if runs else ""
+    if ids.has_epoch(wished) or (ids.has_epoch(stored) and ids.name_of(stored) == wished):
+        return recovered
+    identity = attrs.evolve(recovered.identity, cluster_id=stored if ids.has_epoch(stored) else "")
+    return attrs.evolve(recovered, identity=identity, runs=[], commit_index=0)
+
+
+def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Random, recovered: Recovered) -> Raft:
+    """
+    Return the core as the disk left it. All of its log is durable.
+
+    :raises StorageError: the log doesn't fit the stored term. One of the two is lost or outdated.
+    """
+    snapshot = recovered.snapshot.meta if recovered.snapshot is not None else None
+    is_at_base = snapshot is not None and snapshot.last_index == recovered.base_index
+    times = (snapshot.time_ms, snapshot.elapsed_ms) if snapshot and is_at_base else ()
+    log = Log(recovered.base_index, recovered.base_term, *times)
+    for run in recovered.runs:
+        log.extend(run)
+    log.take_unwritten()
+    log.made_durable(log.last_index, log.last_term)
+    term = recovered.hard_state.term
+    if term < log.last_term:
+        raise StorageError(
+            f"the log has entries of term {log.last_term}, but the stored term is {term}: the file with term and vote "
+            "is older than the log. Restore that file, or move the data directory away and add this server to the "
+            "cluster again"
+        )
+    return Raft(
+        settings.server_id,
+        core,
+        rng,
+        recovered.hard_state,
+        log,
+        snapshot,
+        incarnation=recovered.identity.incarnation,
+        is_restored=snapshot is None,
+    )
