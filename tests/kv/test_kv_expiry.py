@@ -12,9 +12,11 @@ from zope.interface.verify import verifyObject
 from tests.support.kv import Server, resp
 from txraft.interfaces import ITimedStateMachine
 from txraft.kv.store import deadlines
+from txraft.kv.store.calls import finish
 from txraft.kv.store.deadlines import MAX_ENDED, Deadlines
 from txraft.kv.store.entries import Op, Query, pack_fields, pack_scan, pack_set
-from txraft.kv.store.machine import SLICE_KEYS, KeyValueMachine, finish
+from txraft.kv.store.machine import KeyValueMachine
+from txraft.kv.store.scan import SLICE_KEYS
 
 NULL, ABORTED = b"$-1\r\n", b"*-1\r\n"
 START_MS = 1_700_000_000_000

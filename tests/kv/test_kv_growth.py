@@ -11,9 +11,10 @@ from tests.support.kv import Server, resp
 from txraft.core.log import EntryKind, EntryRun
 from txraft.kv.server.protocol import Bounds
 from txraft.kv.store import containers
+from txraft.kv.store.calls import finish
 from txraft.kv.store.entries import Op, Query, pack_fields, pack_set
 from txraft.kv.store.garbage import SLICE_ITEMS
-from txraft.kv.store.machine import KeyValueMachine, finish
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT
 from txraft.node.state import State
 

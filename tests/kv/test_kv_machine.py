@@ -14,6 +14,7 @@ from zope.interface.verify import verifyObject
 
 from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine
 from txraft.kv.plugin import KeyValuePlugin
+from txraft.kv.store.calls import finish
 from txraft.kv.store.entries import (
     GET_PREFIX,
     Op,
@@ -27,7 +28,8 @@ from txraft.kv.store.entries import (
     pack_set,
     pack_set_with,
 )
-from txraft.kv.store.machine import CORRUPT, SLICE_KEYS, KeyValueMachine, finish
+from txraft.kv.store.machine import CORRUPT, KeyValueMachine
+from txraft.kv.store.scan import SLICE_KEYS
 from txraft.kv.store.snapshots import SNAPSHOT_CHUNK_BYTES
 from txraft.kv.store.values import NOT_AN_INTEGER, TOO_LONG, WOULD_OVERFLOW, Status
 
@@ -242,10 +244,10 @@ class QueryTests(SynchronousTestCase):
     def test_an_invented_cursor_does_not_cause_a_sort(self) -> None:
         machine = machine_of(a="", b="")
         scan_all(machine, 10)
-        order = machine._order
+        order = machine._order._sorted
         for cursor in (1, 2**31, 2**63, 2**64 - 1):
             machine.query(pack_scan(cursor, 10, b"*"))
-            self.assertIs(machine._order, order)
+            self.assertIs(machine._order._sorted, order)
 
     def test_a_scan_returns_keys_with_the_same_crc_together(self) -> None:
         first, second = colliding_keys()

@@ -354,7 +354,7 @@ local f = loadstring('return function(' .. ('a,'):rep(150) .. '...) end')() loca
 """
 
 REPLICA = """
-from test_kv_scripts import HOSTILE, evaluate
+from tests.kv.test_kv_scripts import HOSTILE, evaluate
 from tests.support.kv import Server
 server = Server()
 for source in HOSTILE.strip().split(chr(10)):

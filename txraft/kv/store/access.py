@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txraft.kv.store.commands import Command, Kind
+from txraft.kv.store.commands import EVALS, Command, Kind
 from txraft.kv.store.values import Refused
 from txraft.sessions.users import User
 
@@ -20,18 +20,16 @@ KEYSPACE = b"__keyspace@0__:"
 
 NO_KEY = Refused(b"NOPERM this user has no permissions to access one of the keys used as arguments")
 NO_CHANNEL = Refused(b"NOPERM this user has no permissions to access one of the channels used as arguments")
-_SCRIPTS = ("eval", "eval_ro", "evalsha", "evalsha_ro")
-"""A script needs no right to write. What it does is checked as it runs."""
 
 
 def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused | None:
     """Return why `user` may not use a command with these arguments, or None. They have a valid number."""
     if not user.is_limited:
         return None
-    if not user.may_run_scripts and command.name in (*_SCRIPTS, "script"):
+    if not user.may_run_scripts and command.name in (*EVALS, "script"):
         return _no_command(command)
-    # SCRIPT is a write, but loading a script changes no key.
-    is_harmless = command.name in _SCRIPTS or (command.name == "script" and arguments[1].upper() != b"FLUSH")
+    # What a script does is checked as it runs. SCRIPT is a write, but loading a script changes no key.
+    is_harmless = command.name in EVALS or (command.name == "script" and arguments[1].upper() != b"FLUSH")
     if command.kind is Kind.WRITE and not user.may_write and not is_harmless:
         return _no_command(command)
     if not user.prefix or is_harmless:

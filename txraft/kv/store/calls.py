@@ -19,7 +19,7 @@ import attrs
 
 from txraft.kv.store.containers import Hash, PlainSet
 from txraft.kv.store.glob import MAX_PATTERN_BYTES, glob_matcher
-from txraft.kv.store.values import NOT_AN_INTEGER, SYNTAX_ERROR, Keyspace, Refused, parse_integer
+from txraft.kv.store.values import NOT_AN_INTEGER, SYNTAX_ERROR, Keyspace, Refused, Status, parse_integer
 
 
 class Access(Enum):
@@ -46,9 +46,9 @@ class Given(Enum):
 
 
 class CallRefused(Exception):
-    """A wrong argument. `reply` is the result."""
+    """A wrong argument or request. `reply` is the result."""
 
-    def __init__(self, reply: Refused) -> None:
+    def __init__(self, reply: Refused | Status) -> None:
         super().__init__(reply)
         self.reply = reply
 
@@ -58,6 +58,7 @@ def counts_of(arity: int, most: int) -> range:
     return range(arity, arity + 1) if arity > 0 else range(-arity, most + 1)
 
 
+NO_KEYS, ONE_KEY, TWO_KEYS, ALL_KEYS = (0, 0, 0), (1, 1, 1), (1, 2, 1), (1, -1, 1)
 COUNTED_KEYS = (2, -1, 1)
 """For `Call.keys`: the first argument says how many keys follow it."""
 
@@ -75,7 +76,7 @@ class Call:
     arity: int
     access: Access
     function: Callable[[Keyspace, Sequence[bytes]], object]
-    keys: tuple[int, int, int] = (1, 1, 1)
+    keys: tuple[int, int, int] = ONE_KEY
     given: Given = Given.NOTHING
     since: int = 2
     grows: bool = False
@@ -142,6 +143,15 @@ def begun(steps: Steps) -> object:
     except StopIteration as end:
         return end.value
     return steps
+
+
+def finish(steps: Steps) -> object:
+    """Run all steps now. Return the result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
 
 
 def scanned(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> object:
@@ -230,9 +240,18 @@ def scan_filter(arguments: Sequence[bytes]) -> Callable[[bytes], object]:
             pattern = value
         elif name.upper() != b"COUNT" or integer(value) < 1:
             raise CallRefused(SYNTAX_ERROR)
+    return glob_matcher(check_pattern(pattern))
+
+
+def check_pattern(pattern: bytes) -> bytes:
+    """
+    Return `pattern`.
+
+    :raises CallRefused: it is too long.
+    """
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CallRefused(Refused(b"ERR pattern is longer than %d bytes" % MAX_PATTERN_BYTES))
-    return glob_matcher(pattern)
+    return pattern
 
 
 def check_cursor(text: bytes) -> int:

@@ -17,8 +17,21 @@ from functools import partial
 
 import attrs
 
-from txraft.kv.store import expiry, hashes, objects, scripts, sets, sorted_sets, strings
-from txraft.kv.store.calls import COUNTED_KEYS, Access, Call, CallRefused, Given, check_cursor, counts_of
+from txraft.kv.store import expiry, hashes, objects, sets, sorted_sets, strings
+from txraft.kv.store.calls import (
+    ALL_KEYS,
+    COUNTED_KEYS,
+    NO_KEYS,
+    ONE_KEY,
+    Access,
+    Call,
+    CallRefused,
+    Given,
+    check_cursor,
+    check_pattern,
+    counts_of,
+    integer,
+)
 from txraft.kv.store.entries import (
     GET_PREFIX,
     Op,
@@ -33,13 +46,10 @@ from txraft.kv.store.entries import (
     pack_set_expiring,
     pack_set_with,
 )
-from txraft.kv.store.glob import MAX_PATTERN_BYTES
 from txraft.kv.store.values import (
     MIN_INTEGER,
-    NOT_AN_INTEGER,
     SYNTAX_ERROR,
     Refused,
-    Status,
     parse_integer,
     wrong_arity,
 )
@@ -49,6 +59,9 @@ from txraft.sessions.users import ANYBODY, User
 Arguments = Sequence[bytes]
 
 _MAX_COUNT = 2**32 - 1
+
+EVALS = ("eval", "eval_ro", "evalsha", "evalsha_ro")
+"""The commands that run a script."""
 
 MAX_ARGUMENTS = 20_001
 """The most arguments of a command, including its name. More would take longer than the time between two heartbeats."""
@@ -71,12 +84,8 @@ class Limits:
     user: User = ANYBODY
 
 
-class WrongRequest(Exception):
-    """A request that is wrong whatever the keys are. `reply` is the result that says so."""
-
-    def __init__(self, reply: Refused | Status) -> None:
-        super().__init__(reply)
-        self.reply = reply
+WrongRequest = CallRefused
+"""The port's name for it: a request that is wrong whatever the keys are."""
 
 
 def check_key(limits: Limits, key: bytes) -> bytes:
@@ -129,6 +138,9 @@ class Kind(Enum):
     """Proposed when all earlier requests of the connection are answered. See `InOrder`."""
 
 
+Encode = Callable[[Limits, Arguments], bytes]
+
+
 def _not_encoded(limits: Limits, arguments: Arguments) -> bytes:
     raise TypeError(f"{arguments[0]!r} is a local command, which never reaches the state machine")
 
@@ -148,8 +160,8 @@ class Command:
     name: str
     arity: int
     kind: Kind
-    handler: Callable[[Limits, Arguments], bytes] = _not_encoded
-    keys: tuple[int, int, int] = (0, 0, 0)
+    handler: Encode = _not_encoded
+    keys: tuple[int, int, int] = NO_KEYS
     since: int = 2
     counts: range = attrs.field(init=False)
 
@@ -172,23 +184,16 @@ def find_command(name: bytes, version: int = VERSION) -> Command | None:
     return command if command is not None and command.since <= version else None
 
 
-def _integer(text: bytes) -> int:
-    number = parse_integer(text)
-    if number is None:
-        raise WrongRequest(NOT_AN_INTEGER)
-    return number
-
-
 def _get(limits: Limits, arguments: Arguments) -> bytes:
     key = arguments[1]
     return GET_PREFIX + (key if len(key) <= limits.key_bytes else check_key(limits, key))
 
 
-def _of_key(ask: Query) -> Callable[[Limits, Arguments], bytes]:
+def _of_key(ask: Query) -> Encode:
     return lambda limits, arguments: bytes([ask]) + check_key(limits, arguments[1])
 
 
-def _of_keys(op: Op | Query) -> Callable[[Limits, Arguments], bytes]:
+def _of_keys(op: Op | Query) -> Encode:
     return lambda limits, arguments: pack_fields(op, check_keys(limits, arguments[1:]))
 
 
@@ -212,7 +217,7 @@ def _expires_ms(unit: bytes, amount: bytes) -> int:
     return scale * int(amount) if scale and len(amount) < 15 and amount.isdigit() and amount[0] != 0x30 else 0
 
 
-def _setex(call: Call, unit: bytes) -> Callable[[Limits, Arguments], bytes]:
+def _setex(call: Call, unit: bytes) -> Encode:
     def encode(limits: Limits, arguments: Arguments) -> bytes:
         _, key, amount, value = arguments
         check_key(limits, key)
@@ -229,10 +234,7 @@ _FLAGS_OF = {b"": SetFlag(0), b"NX": SetFlag.IF_ABSENT, b"XX": SetFlag.IF_PRESEN
 
 
 def _set_with_options(limits: Limits, arguments: Arguments) -> bytes:
-    try:
-        options = expiry.parse_options(arguments[3:])
-    except CallRefused as error:
-        raise WrongRequest(error.reply) from error
+    options = expiry.parse_options(arguments[3:])
     flags = _FLAGS_OF.get(options.condition)
     if flags is None or options.unit:
         check_value(limits, options.other)
@@ -252,20 +254,16 @@ def _mset(limits: Limits, arguments: Arguments) -> bytes:
     return pack_fields(Op.SET_MANY, arguments[1:])
 
 
-def _increment(limits: Limits, arguments: Arguments) -> bytes:
-    return pack_increment(check_key(limits, arguments[1]), 1)
+def _adding(amount: int) -> Encode:
+    return lambda limits, arguments: pack_increment(check_key(limits, arguments[1]), amount)
 
 
 def _increment_by(limits: Limits, arguments: Arguments) -> bytes:
-    return pack_increment(check_key(limits, arguments[1]), _integer(arguments[2]))
-
-
-def _decrement(limits: Limits, arguments: Arguments) -> bytes:
-    return pack_increment(check_key(limits, arguments[1]), -1)
+    return pack_increment(check_key(limits, arguments[1]), integer(arguments[2]))
 
 
 def _decrement_by(limits: Limits, arguments: Arguments) -> bytes:
-    amount = _integer(arguments[2])
+    amount = integer(arguments[2])
     if amount == MIN_INTEGER:
         raise WrongRequest(Refused(b"ERR decrement would overflow"))
     return pack_increment(check_key(limits, arguments[1]), -amount)
@@ -286,22 +284,13 @@ def _size(limits: Limits, arguments: Arguments) -> bytes:
     return bytes([Query.SIZE])
 
 
-def _pattern(pattern: bytes) -> bytes:
-    if len(pattern) > MAX_PATTERN_BYTES:
-        raise WrongRequest(Refused(b"ERR pattern is longer than %d bytes" % MAX_PATTERN_BYTES))
-    return pattern
-
-
 def _keys(limits: Limits, arguments: Arguments) -> bytes:
-    return bytes([Query.KEYS]) + _pattern(arguments[1])
+    return bytes([Query.KEYS]) + check_pattern(arguments[1])
 
 
 def _scan(limits: Limits, arguments: Arguments) -> bytes:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]"""
-    try:
-        cursor = check_cursor(arguments[1])
-    except CallRefused as error:
-        raise WrongRequest(error.reply) from error
+    cursor = check_cursor(arguments[1])
     count, pattern, kind = 10, b"*", b""
     options = list(arguments[2:])
     while options:
@@ -309,9 +298,9 @@ def _scan(limits: Limits, arguments: Arguments) -> bytes:
             raise WrongRequest(SYNTAX_ERROR)
         name, value = options.pop(0).upper(), options.pop(0)
         if name == b"COUNT":
-            count = _integer(value)
+            count = integer(value)
         elif name == b"MATCH":
-            pattern = _pattern(value)
+            pattern = check_pattern(value)
         elif name == b"TYPE":
             kind = value.lower() or b"none"
         else:
@@ -322,34 +311,34 @@ def _scan(limits: Limits, arguments: Arguments) -> bytes:
 
 
 def _command_of(call: Call) -> Command:
-    """Return the command that the state machine knows by name."""
-    op: Op | Query = Op.CALL if call.access is Access.WRITE else Query.CALL
     kind = Kind.WRITE if call.access is Access.WRITE else Kind.READ
-    first, last, step = call.keys
-    keys = slice(first, last + 1 or None, step or None)
-    name = call.name.encode()
+    return _by_name(call.name, call.arity, kind, call.keys, call.given, call.since)
+
+
+def _by_name(name: str, arity: int, kind: Kind, keys: tuple[int, int, int], added: Given, since: int = 2) -> Command:
+    """Return a command that the state machine knows by name. See `Call`."""
+    op: Op | Query = Op.CALL if kind is Kind.WRITE else Query.CALL
+    first, last, step = keys
+    places, word = slice(first, last + 1 or None, step or None), name.encode()
 
     def encode(limits: Limits, arguments: Arguments) -> bytes:
-        check_keys(limits, arguments[keys])
+        check_keys(limits, arguments[places])
         check_value(limits, max(arguments[1:], key=len, default=b""))
-        if call.given is Given.NOTHING:
-            return pack_fields(op, [name, *arguments[1:]])
-        given = limits.draw_seed() if call.given is Given.SEED else b"%d" % limits.value_bytes
-        if call.given is Given.CONTEXT:
+        if added is Given.NOTHING:
+            return pack_fields(op, [word, *arguments[1:]])
+        given = limits.draw_seed() if added is Given.SEED else b"%d" % limits.value_bytes
+        if added is Given.CONTEXT:
             given = b"%d %d %b" % (limits.key_bytes, limits.value_bytes, limits.draw_seed().hex().encode())
             if limits.user.is_limited:
                 given += b" %b%b" % (b"w" if limits.user.may_write else b"r", limits.user.prefix.hex().encode())
-        return pack_fields(op, [name, given, *arguments[1:]])
+        return pack_fields(op, [word, given, *arguments[1:]])
 
-    return Command(call.name, call.arity, kind, encode, call.keys, call.since)
+    return Command(name, arity, kind, encode, keys, since)
 
-
-_ONE_KEY = (1, 1, 1)
-_ALL_KEYS = (1, -1, 1)
 
 TABLE = (
     Command("acl", -2, Kind.LOCAL),
-    Command("append", 3, Kind.WRITE, _append, _ONE_KEY),
+    Command("append", 3, Kind.WRITE, _append, ONE_KEY),
     Command("asking", 1, Kind.LOCAL),
     Command("auth", -2, Kind.LOCAL),
     Command("client", -2, Kind.LOCAL),
@@ -357,26 +346,26 @@ TABLE = (
     Command("command", -1, Kind.LOCAL),
     Command("config", -2, Kind.LOCAL),
     Command("dbsize", 1, Kind.READ, _size),
-    Command("decr", 2, Kind.WRITE, _decrement, _ONE_KEY),
-    Command("decrby", 3, Kind.WRITE, _decrement_by, _ONE_KEY),
-    Command("del", -2, Kind.WRITE, _of_keys(Op.DELETE), _ALL_KEYS),
+    Command("decr", 2, Kind.WRITE, _adding(-1), ONE_KEY),
+    Command("decrby", 3, Kind.WRITE, _decrement_by, ONE_KEY),
+    Command("del", -2, Kind.WRITE, _of_keys(Op.DELETE), ALL_KEYS),
     Command("discard", 1, Kind.LOCAL),
     Command("echo", 2, Kind.LOCAL),
     Command("exec", 1, Kind.LOCAL),
-    Command("exists", -2, Kind.READ, _of_keys(Query.EXISTS), _ALL_KEYS),
+    Command("exists", -2, Kind.READ, _of_keys(Query.EXISTS), ALL_KEYS),
     Command("flushall", -1, Kind.WRITE, _flush),
     Command("flushdb", -1, Kind.WRITE, _flush),
-    Command("get", 2, Kind.READ, _get, _ONE_KEY),
+    Command("get", 2, Kind.READ, _get, ONE_KEY),
     Command("hello", -1, Kind.LOCAL),
-    Command("incr", 2, Kind.WRITE, _increment, _ONE_KEY),
-    Command("incrby", 3, Kind.WRITE, _increment_by, _ONE_KEY),
+    Command("incr", 2, Kind.WRITE, _adding(1), ONE_KEY),
+    Command("incrby", 3, Kind.WRITE, _increment_by, ONE_KEY),
     Command("info", -1, Kind.LOCAL),
     Command("keys", 2, Kind.SEARCH, _keys),
-    Command("mget", -2, Kind.READ, _of_keys(Query.GET_MANY), _ALL_KEYS),
+    Command("mget", -2, Kind.READ, _of_keys(Query.GET_MANY), ALL_KEYS),
     Command("mset", -3, Kind.WRITE, _mset, (1, -1, 2)),
     Command("multi", 1, Kind.LOCAL),
     Command("ping", -1, Kind.LOCAL),
-    Command("psetex", 4, Kind.WRITE, _setex(expiry.PSETEX, b"PX"), _ONE_KEY),
+    Command("psetex", 4, Kind.WRITE, _setex(expiry.PSETEX, b"PX"), ONE_KEY),
     Command("psubscribe", -2, Kind.LOCAL),
     Command("punsubscribe", -1, Kind.LOCAL),
     Command("quit", -1, Kind.LOCAL),
@@ -386,21 +375,24 @@ TABLE = (
     Command("role", 1, Kind.LOCAL),
     Command("scan", -2, Kind.SEARCH, _scan),
     Command("select", 2, Kind.LOCAL),
-    Command("set", -3, Kind.WRITE, _set, _ONE_KEY),
-    Command("setex", 4, Kind.WRITE, _setex(expiry.SETEX, b"EX"), _ONE_KEY),
-    Command("setnx", 3, Kind.WRITE, _setnx, _ONE_KEY),
-    Command("strlen", 2, Kind.READ, _of_key(Query.LENGTH), _ONE_KEY),
+    Command("set", -3, Kind.WRITE, _set, ONE_KEY),
+    Command("setex", 4, Kind.WRITE, _setex(expiry.SETEX, b"EX"), ONE_KEY),
+    Command("setnx", 3, Kind.WRITE, _setnx, ONE_KEY),
+    Command("strlen", 2, Kind.READ, _of_key(Query.LENGTH), ONE_KEY),
     Command("subscribe", -2, Kind.LOCAL),
     Command("time", 1, Kind.LOCAL),
-    Command("touch", -2, Kind.READ, _of_keys(Query.EXISTS), _ALL_KEYS),
-    Command("type", 2, Kind.READ, _of_key(Query.TYPE), _ONE_KEY),
-    Command("unlink", -2, Kind.WRITE, _of_keys(Op.DELETE), _ALL_KEYS),
+    Command("touch", -2, Kind.READ, _of_keys(Query.EXISTS), ALL_KEYS),
+    Command("type", 2, Kind.READ, _of_key(Query.TYPE), ONE_KEY),
+    Command("unlink", -2, Kind.WRITE, _of_keys(Op.DELETE), ALL_KEYS),
     Command("unsubscribe", -1, Kind.LOCAL),
     Command("unwatch", 1, Kind.LOCAL),
     Command("wait", 3, Kind.LOCAL),
-    Command("watch", -2, Kind.LOCAL, keys=_ALL_KEYS),
-    *map(_command_of, (*expiry.CALLS, *hashes.CALLS, *objects.CALLS, *scripts.CALLS, *sets.CALLS)),
-    *map(_command_of, (*sorted_sets.CALLS, *strings.CALLS)),
+    Command("watch", -2, Kind.LOCAL, keys=ALL_KEYS),
+    *map(_command_of, (*expiry.CALLS, *hashes.CALLS, *objects.CALLS)),
+    # `scripts` uses this table, so the table can't take these rows from there.
+    *(_by_name(name, -3, Kind.WRITE, NO_KEYS, Given.CONTEXT) for name in EVALS),
+    _by_name("script", -2, Kind.WRITE, NO_KEYS, Given.NOTHING),
+    *map(_command_of, (*sets.CALLS, *sorted_sets.CALLS, *strings.CALLS)),
 )
 
 # Clients send either all upper or all lower case. With both in the table, one lookup finds the command.

@@ -28,6 +28,7 @@ _ELEMENT_WORK, _ELEMENT_BYTES = 8, 64
 _STORES = frozenset((b"sdiffstore", b"sinterstore", b"sunionstore"))
 COPYING = _STORES | {b"append", b"copy", b"setrange"}
 """The writes that copy whole values."""
+_ADDING = frozenset(b"hincrby hincrbyfloat hmset hset hsetnx sadd smove zadd zincrby".split())
 _SCANS = frozenset((b"hscan", b"sscan", b"zscan"))
 _INTERSECTIONS = frozenset((b"sinter", b"sintercard", b"sinterstore"))
 
@@ -93,17 +94,7 @@ class Forecast:
         elif name in (b"mset", b"msetnx"):
             for key, value in zip(fields[1::2], fields[2::2], strict=False):
                 self._grow_to(key, Size(len(value)))
-        elif name in (
-            b"hset",
-            b"hmset",
-            b"hsetnx",
-            b"hincrby",
-            b"hincrbyfloat",
-            b"sadd",
-            b"zadd",
-            b"zincrby",
-            b"smove",
-        ):
+        elif name in _ADDING:
             key = fields[2] if name == b"smove" else fields[1]
             self._grow_to(key, Size(0, self.size_of(key).members + len(fields) - 2))
         elif name in (b"set", b"set if", b"getset", b"setex", b"psetex", b"incrbyfloat"):

@@ -22,13 +22,6 @@ from txraft.kv.store.values import (
     wrong_arity,
 )
 
-_EMPTY = Hash()
-
-
-def _fields(keys: Keyspace, key: bytes) -> Hash:
-    found = keys.find(key, Hash)
-    return _EMPTY if found is None else found
-
 
 def _add_pairs(keys: Keyspace, arguments: Sequence[bytes], name: str, event: bytes = b"hset") -> int:
     key, *pairs = arguments
@@ -52,41 +45,41 @@ def _hmset(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _hsetnx(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, field, value = arguments
-    if field in _fields(keys, key):
+    if field in keys.collection(key, Hash):
         return 0
     return _add_pairs(keys, (key, field, value), "hsetnx")
 
 
 def _hget(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return _fields(keys, arguments[0]).get(arguments[1])
+    return keys.collection(arguments[0], Hash).get(arguments[1])
 
 
 def _hmget(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return list(map(_fields(keys, arguments[0]).get, arguments[1:]))
+    return list(map(keys.collection(arguments[0], Hash).get, arguments[1:]))
 
 
 def _hgetall(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return dict.copy(_fields(keys, arguments[0]))
+    return dict.copy(keys.collection(arguments[0], Hash))
 
 
 def _hkeys(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return list(_fields(keys, arguments[0]))
+    return list(keys.collection(arguments[0], Hash))
 
 
 def _hvals(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return list(_fields(keys, arguments[0]).values())
+    return list(keys.collection(arguments[0], Hash).values())
 
 
 def _hlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return len(_fields(keys, arguments[0]))
+    return len(keys.collection(arguments[0], Hash))
 
 
 def _hexists(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return int(arguments[1] in _fields(keys, arguments[0]))
+    return int(arguments[1] in keys.collection(arguments[0], Hash))
 
 
 def _hstrlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return len(_fields(keys, arguments[0]).get(arguments[1], b""))
+    return len(keys.collection(arguments[0], Hash).get(arguments[1], b""))
 
 
 def _hdel(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -101,7 +94,7 @@ def _hdel(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _hincrby(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, field, text = arguments
     amount = integer(text)
-    old = parse_integer(_fields(keys, key).get(field, b"0"))
+    old = parse_integer(keys.collection(key, Hash).get(field, b"0"))
     if old is None:
         return Refused(b"ERR hash value is not an integer")
     if not MIN_INTEGER <= old + amount <= MAX_INTEGER:
@@ -121,7 +114,7 @@ def _hincrbyfloat(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         is_infinite = math.isinf(score)
     if is_infinite:
         return Refused(b"ERR value is NaN or Infinity")
-    old = _fields(keys, key).get(field, b"0")
+    old = keys.collection(key, Hash).get(field, b"0")
     new = add_decimals(old, amount, Refused(b"ERR hash value is not a float"), keys.version)
     _add_pairs(keys, (key, field, new), "hincrbyfloat", b"hincrbyfloat")
     return new
@@ -129,7 +122,7 @@ def _hincrbyfloat(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _hscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
-    fields = _fields(keys, arguments[0])
+    fields = keys.collection(arguments[0], Hash)
     names, values = list(fields), list(fields.values())
     return scanned(names, matches, lambda place: (names[place], values[place]))
 
@@ -140,7 +133,7 @@ def _hrandfield(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     count = integer(options[0]) if options else 1
     if len(options) > 2 or (len(options) == 2 and options[1].upper() != b"WITHVALUES"):
         return SYNTAX_ERROR
-    fields = _fields(keys, key)
+    fields = keys.collection(key, Hash)
     chosen = choose(fields, count, seed)
     if not options:
         return chosen[0] if chosen else None

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from zlib import crc32
 
 from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, MEMORY_LIMIT, WORK_LIMIT, Budget, OverBudget
-from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, compiled, new_state, sha1_hex
+from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, compiled, load, new_state, sha1_hex
 from txraft.kv.store.metering import metered
 from txraft.kv.store.values import (
     MAX_INTEGER,
@@ -80,8 +80,8 @@ class Interpreter:
         functions = [host.for_lua(getattr(host, name)) for name in _FUNCTIONS]
         with c_locale():
             self._state = new_state(_MAX_STATE_BYTES, unpacks_tuples=True)
-            load = self._state.execute(b"return loadstring(...)", _code_of(b"start"))
-            self._run = load(_code_of, MAX_MEMORY, _PIECE, *functions)
+            chunk = load(self._state, "start", b"txraft")
+            self._run = chunk(_code_of, MAX_MEMORY, _PIECE, *functions)
 
     def check(self, name: bytes, source: bytes) -> Refused | None:
         """

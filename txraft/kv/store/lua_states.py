@@ -39,12 +39,22 @@ def _no_attributes(target: object, name: object, is_setting: bool) -> object:
     raise AttributeError("Lua has no access to Python")
 
 
+def load(state: Any, name: str, shown_name: bytes) -> Any:
+    """Return `lua/NAME.lua` as a function of `state`."""
+    return state.execute(_source("load"), compiled(name, shown_name))
+
+
 @cache
 def compiled(name: str, shown_name: bytes) -> bytes:
     """Return the bytecode of `lua/NAME.lua`, whose errors begin with `shown_name`. Compiling is slower than loading."""
-    source = files("txraft.kv.store").joinpath("lua", f"{name}.lua").read_bytes()
-    code: bytes = new_state(0).execute(b"return string.dump(assert(loadstring(...)))", source, b"=" + shown_name)
+    lua = new_state(0).globals()
+    code: bytes = lua[b"string"][b"dump"](lua[b"loadstring"](_source(name), b"=" + shown_name))
     return code
+
+
+@cache
+def _source(name: str) -> bytes:
+    return files("txraft.kv.store").joinpath("lua", f"{name}.lua").read_bytes()
 
 
 def check_machine_memory(state: Any, max_bytes: int) -> None:

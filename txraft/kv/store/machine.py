@@ -21,7 +21,6 @@ is written meanwhile.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -29,7 +28,6 @@ from itertools import chain
 from struct import Struct
 from types import GeneratorType
 from typing import Any
-from zlib import crc32
 
 import attrs
 from zope.interface import alsoProvides, implementer
@@ -46,7 +44,7 @@ from txraft.interfaces import (
 )
 from txraft.kv.store import expiry, hashes, objects, scripts, sets, sorted_sets, strings
 from txraft.kv.store.budget import Budget
-from txraft.kv.store.calls import Access, Call, CallRefused, Steps, begun, matching
+from txraft.kv.store.calls import Access, Call, CallRefused, Steps, begun, finish, matching
 from txraft.kv.store.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
 from txraft.kv.store.costs import COPYING, PRICED, Forecast, reply_cost, search_work
 from txraft.kv.store.deadlines import Deadlines
@@ -68,6 +66,7 @@ from txraft.kv.store.entries import (
     unpack_transaction,
 )
 from txraft.kv.store.glob import glob_matcher
+from txraft.kv.store.scan import SLICE_KEYS, ScanOrder, checked_cursor
 from txraft.kv.store.snapshots import Restoring, chunks_of, parts_of_limit, parts_of_scripts, parts_of_times
 from txraft.kv.store.values import (
     KEY_BYTES,
@@ -94,52 +93,11 @@ CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run 
 _LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: max(Op)}
 _LENGTH = Struct(">I")
 
-SLICE_KEYS = 1000
-"""
-How many keys a query looks at in one step. A smaller state is searched at once.
-
-One SCAN never looks at more keys, whatever its COUNT. In Redis, too, COUNT is only a hint.
-"""
-
-
-def finish(steps: Steps) -> object:
-    """Run all steps now. Return the result."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value
-
 
 def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
     """Return the keys that match `pattern` and haven't ended."""
     found = yield from matching(keys, glob_matcher(pattern))
     return [key for key in found if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else found
-
-
-def _sorted_by_crc(keys: Sequence[bytes]) -> Steps:
-    """Return the keys sorted by CRC. They go into buckets first, as sorting all of them is one long step."""
-    bits = max(len(keys) // 256, 1).bit_length()
-    buckets: list[list[bytes]] = [[] for _ in range(1 << bits)]
-    shift = _HASH_BITS - bits
-    for start in range(0, len(keys), SLICE_KEYS):
-        for key in keys[start : start + SLICE_KEYS]:
-            buckets[crc32(key) >> shift].append(key)
-        yield
-    order: list[bytes] = []
-    for bucket in buckets:
-        order += sorted(bucket, key=crc32)
-        yield
-    return order
-
-
-_HASH_BITS = 32
-_INDEX_MASK = 2**31 - 1
-
-
-def _is_before(index: int, other: int) -> bool:
-    """Compare two indexes that are modulo 2**31."""
-    return (index - other) & _INDEX_MASK > _INDEX_MASK // 2
 
 
 _CALLS: dict[bytes, Call] = {
@@ -214,9 +172,7 @@ class KeyValueMachine(Keyspace):
         self._use_version(1)
         # The first index of the present batch, and its results up to now. They tell the index of the present command.
         self._batch: tuple[int, list[object]] = (0, [])
-        # For SCAN: all keys at an index, sorted by CRC. And those that are being sorted, for a later index.
-        self._order: tuple[int, list[bytes]] | None = None
-        self._sorting: tuple[int, Steps] | None = None
+        self._order = ScanOrder()
         self.read_elapsed_ms: Callable[[], int] = lambda: 0
         self.on_restored: Callable[[], None] = lambda: None
         # Whether a query has looked at the server's own clock since the last command. True until time is counted.
@@ -453,7 +409,7 @@ class KeyValueMachine(Keyspace):
     def _flush(self, command: bytes) -> object:
         for key in self._watched.keys() & self._state.keys():
             del self._watched[key]
-        self._replace_state({}, Deadlines(), 0)
+        self._replace({}, Deadlines(), 0, self._order.take_sorted())
         return True
 
     def _call(self, request: bytes, access: Access) -> object:
@@ -589,17 +545,6 @@ class KeyValueMachine(Keyspace):
         except (CorruptCommand, LookupError):
             return CORRUPT
 
-    def _replace_state(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int) -> None:
-        parts = [self._state, self._deadlines, *self._deadlines.runs, self._order[1] if self._order else []]
-        self._garbage.add([*parts, self._listed], self.used_bytes, used_bytes)
-        self._listed = []
-        self._state, self._deadlines, self.used_bytes, self._order = state, deadlines, used_bytes, None
-
-    def free_slice(self) -> bool:
-        """Free some of the memory of removed values. Each call of `apply` does this. Return whether more is left."""
-        self._garbage.free(self.used_bytes)
-        return bool(self._garbage)
-
     def _get(self, request: bytes) -> object:
         key = request[1:]
         if self._has_ended and self._is_over(key):
@@ -628,58 +573,20 @@ class KeyValueMachine(Keyspace):
         return begun(_matching(list(self._state), request[1:], deadlines, self.now_ms))
 
     def _scan(self, request: bytes) -> object:
-        """
-        Return [next cursor, keys]. A scan returns each key at least once if the key exists during the whole scan.
+        return begun(self._scan_steps(*unpack_scan(request)))
 
-        Keys are sorted by CRC. A cursor consists of the next CRC and the index at which the scan began. So a new leader
-        can continue a scan: it needs a sorted list that is at least as new as that index. Keys with the same CRC are
-        always returned together.
-
-        Cost: the first call sorts all keys in slices if anything was applied since the last sort (0.5 µs per key).
-        Every other call is a binary search. The sorted list stays in memory, with 8 bytes per key.
-        """
-        cursor, count, pattern, kind = unpack_scan(request)
-        now = self.applied_index & _INDEX_MASK
-        began = cursor >> _HASH_BITS if cursor else now
-        if _is_before(now, began):
-            # Not a cursor of this store.
-            began = now
-        steps = self._scan_since(began, cursor & (2**_HASH_BITS - 1), min(max(count, 1), SLICE_KEYS), pattern, kind)
-        return begun(steps)
-
-    def _scan_since(self, began: int, position: int, count: int, pattern: bytes, kind: bytes) -> Steps:
-        while (order := self._order_since(began)) is None:
-            self._sort_slice()
+    def _scan_steps(self, cursor: int, count: int, pattern: bytes, kind: bytes) -> Steps:
+        """Return [next cursor, keys]."""
+        cursor = checked_cursor(cursor, self.applied_index)
+        while (page := self._order.page(cursor, count)) is None:
+            self._order.sort_slice(self._state, self.applied_index)
             if len(self._state) > SLICE_KEYS:
                 yield
                 self._look_at_clock()
-        start = bisect_left(order, position, key=crc32)
-        stop = start + count
-        if stop < len(order):
-            stop = bisect_right(order, crc32(order[stop - 1]), lo=stop - 1, key=crc32)
-        following = b"%d" % (began << _HASH_BITS | crc32(order[stop])) if stop < len(order) else b"0"
-        found = list(filter(self.holds, order[start:stop]))
+        found = list(filter(self.holds, page.keys))
         if kind:
             found = [key for key in found if type_name(self._state[key]) == kind]
-        return [following, (yield from matching(found, glob_matcher(pattern)))]
-
-    def _order_since(self, began: int) -> list[bytes] | None:
-        """Return all keys at index `began` or later, sorted by CRC, or None if they must be sorted first."""
-        return None if self._order is None or _is_before(self._order[0], began) else self._order[1]
-
-    def _sort_slice(self) -> None:
-        """
-        Take one more step towards a newer sorted list.
-
-        All scans share the work. A list that is begun is always completed, so that no scan waits forever.
-        """
-        if self._sorting is None:
-            self._sorting = (self.applied_index & _INDEX_MASK, _sorted_by_crc(list(self._state)))
-        index, steps = self._sorting
-        try:
-            next(steps)
-        except StopIteration as end:
-            self._order, self._sorting = (index, end.value), None
+        return [b"%d" % page.cursor, (yield from matching(found, glob_matcher(pattern)))]
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """See `IComparedMachine`."""
@@ -715,13 +622,13 @@ class KeyValueMachine(Keyspace):
     def _restored(self, restored: Restoring) -> None:
         self._use_version(restored.version)
         self.applied_index = restored.applied_index
-        self._replace_state(restored.state, restored.deadlines, restored.used_bytes)
+        self._replace(restored.state, restored.deadlines, restored.used_bytes, self._order.take_sorted())
         self.max_bytes = restored.max_bytes
         self._clock, self._watched = restored.clock, OrderedDict(restored.watched)
         self.scripts = restored.scripts
         # No image has the new collections.
         self._images = 0
-        self._order, self._sorting, self._has_looked = None, None, True
+        self._order, self._has_looked = ScanOrder(), True
         self.on_restored()
 
     _COMMANDS: dict[int, Callable[[KeyValueMachine, bytes], object]] = {

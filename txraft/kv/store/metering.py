@@ -20,13 +20,13 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from hashlib import sha1
 from itertools import islice
 from typing import NamedTuple
 
 import attrs
 
 from txraft.kv.store.budget import MAX_WORK
+from txraft.kv.store.lua_states import sha1_hex
 
 _TOKEN = re.compile(
     rb"""
@@ -114,7 +114,7 @@ class _Rewriter:
         self._after: dict[int, bytes] = {}
         self._levels = [_Level(-1)]
         # A script can't contain its own hash, so it can't hide or change these variables.
-        name = sha1(source, usedforsecurity=False).hexdigest().encode()[:20]
+        name = sha1_hex(source)[:20]
         self._names = [b"%c_%b" % (letter, name) for letter in b"jckp"]
         self._joined, self._compared, self._key, self._pad = self._names
 

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, compiled, new_state, sha1_hex
+from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, load, new_state, sha1_hex
 from txraft.kv.store.resp import RESP2, format_results, simple_results
 from txraft.kv.store.values import Refused, Status
 
@@ -108,11 +108,11 @@ def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | No
     with c_locale():
         # The script is stopped before. This is for a single large string.
         state = new_state(2 * MAX_MEMORY)
-        load = state.execute(b"return loadstring(...)", compiled("version2", b"sandbox"))
-        start = load(MAX_INSTRUCTIONS, MAX_MEMORY - is_guarded * _GUARD_BYTES, MAX_DEPTH)
+        chunk = load(state, "version2", b"sandbox")
+        start = chunk(MAX_INSTRUCTIONS, MAX_MEMORY - is_guarded * _GUARD_BYTES, MAX_DEPTH)
         report = {b"has_overflowed": False}
         if is_guarded:
-            report = state.execute(b"return loadstring(...)", compiled("version2_unpack", b"sandbox"))(start)
+            report = load(state, "version2_unpack", b"sandbox")(start)
         try:
             fields = start(source, name, *arguments)
         except LuaError as error:

@@ -15,20 +15,26 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING
 
+from txraft.kv.store import sandbox
+from txraft.kv.store.access import NO_KEY, refusal
 from txraft.kv.store.budget import Budget, OverBudget
-from txraft.kv.store.calls import Access, Call, CallRefused, Given, integer
+from txraft.kv.store.calls import (
+    NO_KEYS,
+    Access,
+    Call,
+    CallRefused,
+    Given,
+    integer,
+)
 from txraft.kv.store.capacity import OUT_OF_MEMORY, hard_limit
+from txraft.kv.store.commands import Command, Kind, Limits, find_command
 from txraft.kv.store.costs import PRICED, Forecast, reply_cost, search_work
 from txraft.kv.store.entries import CorruptCommand
 from txraft.kv.store.interpreter import Interpreter
 from txraft.kv.store.lua_states import sha1_hex
 from txraft.kv.store.values import Keyspace, Refused, Status, printable, wrong_arity
 from txraft.sessions.users import ANYBODY, User
-
-if TYPE_CHECKING:
-    from txraft.kv.store.commands import Command
 
 MAX_SCRIPTS = 1000
 MAX_SCRIPT_BYTES = 4 * 1024 * 1024
@@ -85,45 +91,41 @@ class _Commands:
     """The commands of one script, with the rights of its user."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool) -> None:
-        # The table of commands imports this module.
-        from txraft.kv.store import access, commands
-
-        self._access, self._commands = access, commands
         try:
             key_bytes, value_bytes, seed, *rights = context.split()
             draw = random.Random(int(seed, 16)).randbytes
-            self._limits = commands.Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
+            self._limits = Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
         except ValueError as error:
             raise CorruptCommand("not the context of a script") from error
         self._keys = keys
         self._is_read_only = is_read_only
 
     def _find(self, name: bytes) -> Command | None:
-        command = self._commands.find_command(name, max(self._keys.version, 2))
+        command = find_command(name, max(self._keys.version, 2))
         # ACL came later, and scripts must do the same on servers of all versions.
         return None if command is None or command.name == "acl" else command
 
     def _result_of(self, arguments: Sequence[bytes]) -> object:
-        command, kinds = self._find(arguments[0]), self._commands.Kind
+        command = self._find(arguments[0])
         if command is None:
             return Refused(b"ERR Unknown Redis command called from script")
         if len(arguments) not in command.counts:
             return Refused(b"ERR Wrong number of args calling Redis command from script")
         if command.name in _LOCAL:
             return _LOCAL[command.name](self._keys, arguments)
-        is_write = command.kind is kinds.WRITE
-        if command.name in NAMES or not (is_write or command.kind is kinds.READ or command.name == "keys"):
+        is_write = command.kind is Kind.WRITE
+        if command.name in NAMES or not (is_write or command.kind is Kind.READ or command.name == "keys"):
             return _NOT_ALLOWED
         if is_write and self._is_read_only:
             return _READ_ONLY
-        if refused := self._access.refusal(self._limits.user, command, arguments):
-            return _NO_KEY if refused is self._access.NO_KEY else _NO_COMMAND
+        if refused := refusal(self._limits.user, command, arguments):
+            return _NO_KEY if refused is NO_KEY else _NO_COMMAND
         return self._allowed_result(command, is_write, arguments)
 
     def _allowed_result(self, command: Command, is_write: bool, arguments: Sequence[bytes]) -> object:
         try:
             request = command.handler(self._limits, arguments)
-        except self._commands.WrongRequest as error:
+        except CallRefused as error:
             return error.reply
         return self._execute(command, is_write, request)
 
@@ -142,8 +144,6 @@ class _CommandsOfVersion2(_Commands):
 
         :raises TooMuch: the script has done more than it may.
         """
-        from txraft.kv.store import sandbox
-
         self._count(1000 + sum(map(len, arguments)))
         reply = sandbox.as_reply(self._result_of(arguments))
         self._count(len(reply))
@@ -155,8 +155,6 @@ class _CommandsOfVersion2(_Commands):
         return super()._allowed_result(command, is_write, arguments)
 
     def _count(self, work: int) -> None:
-        from txraft.kv.store import sandbox
-
         self._work += work
         if self._work > MAX_WORK:
             raise sandbox.TooMuch
@@ -182,7 +180,7 @@ class _BudgetedCommands(_Commands):
         if command is None:
             return Refused(b"ERR Invalid command passed to redis.acl_check_cmd()")
         is_complete = len(arguments) in command.counts
-        return int(not (is_complete and self._access.refusal(self._limits.user, command, arguments)))
+        return int(not (is_complete and refusal(self._limits.user, command, arguments)))
 
     def _execute(self, command: Command, is_write: bool, request: bytes) -> object:
         keys, budget = self._keys, self._budget
@@ -303,8 +301,6 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
 def _run_with_old_rules(
     keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool
 ) -> object:
-    from txraft.kv.store import sandbox
-
     result = sandbox.run(script, given[0], given[1], _CommandsOfVersion2(keys, context, is_read_only).ask)
     if not (isinstance(result, Refused) and result.text.startswith(sandbox.NOT_A_SCRIPT)):
         keep_script(keys, script)
@@ -335,8 +331,6 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
 def _load(keys: Keyspace, script: bytes) -> object:
     """Keep a script without running it, and return its SHA. A query only checks the script."""
     if _has_old_rules(keys):
-        from txraft.kv.store import sandbox
-
         return sandbox.check(script) or keep_script(keys, script)
     name, source = sha1_hex(script), _parse_shebang(script)[1]
     with _budget_of(keys) as budget:
@@ -376,13 +370,11 @@ def _script(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return True
 
 
-_NO_KEYS = (0, 0, 0)
-
 CALLS = (
-    Call("eval", -3, Access.WRITE, _eval(False, False), _NO_KEYS, Given.CONTEXT),
-    Call("eval_ro", -3, Access.WRITE, _eval(False, True), _NO_KEYS, Given.CONTEXT),
-    Call("evalsha", -3, Access.WRITE, _eval(True, False), _NO_KEYS, Given.CONTEXT),
-    Call("evalsha_ro", -3, Access.WRITE, _eval(True, True), _NO_KEYS, Given.CONTEXT),
-    Call("script", -2, Access.WRITE, _script, _NO_KEYS),
+    Call("eval", -3, Access.WRITE, _eval(False, False), NO_KEYS, Given.CONTEXT),
+    Call("eval_ro", -3, Access.WRITE, _eval(False, True), NO_KEYS, Given.CONTEXT),
+    Call("evalsha", -3, Access.WRITE, _eval(True, False), NO_KEYS, Given.CONTEXT),
+    Call("evalsha_ro", -3, Access.WRITE, _eval(True, True), NO_KEYS, Given.CONTEXT),
+    Call("script", -2, Access.WRITE, _script, NO_KEYS),
 )
 NAMES = frozenset(call.name for call in CALLS)

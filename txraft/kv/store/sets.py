@@ -6,8 +6,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, filterfalse
 
 from txraft.kv.store.calls import (
+    ALL_KEYS,
     COUNTED_KEYS,
     SLICE_MEMBERS,
+    TWO_KEYS,
     Access,
     Call,
     CallRefused,
@@ -21,13 +23,6 @@ from txraft.kv.store.calls import (
 )
 from txraft.kv.store.containers import PlainSet
 from txraft.kv.store.values import SYNTAX_ERROR, Keyspace, Refused, SetResult, parse_integer
-
-_EMPTY = PlainSet()
-
-
-def _members(keys: Keyspace, key: bytes) -> PlainSet:
-    found = keys.find(key, PlainSet)
-    return _EMPTY if found is None else found
 
 
 def _sadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -49,28 +44,28 @@ def _srem(keys: Keyspace, arguments: Sequence[bytes], event: bytes = b"srem") ->
 
 
 def _sismember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return int(arguments[1] in _members(keys, arguments[0]))
+    return int(arguments[1] in keys.collection(arguments[0], PlainSet))
 
 
 def _smismember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    members = _members(keys, arguments[0])
+    members = keys.collection(arguments[0], PlainSet)
     return [int(member in members) for member in arguments[1:]]
 
 
 def _smembers(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return SetResult(_members(keys, arguments[0]))
+    return SetResult(keys.collection(arguments[0], PlainSet))
 
 
 def _scard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return len(_members(keys, arguments[0]))
+    return len(keys.collection(arguments[0], PlainSet))
 
 
 def _smove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     source, destination, member = arguments
-    is_member = member in _members(keys, source)
+    is_member = member in keys.collection(source, PlainSet)
     # Redis looks at the destination only if there is a source.
     if keys.holds(source):
-        _members(keys, destination)
+        keys.collection(destination, PlainSet)
     if not is_member:
         return 0
     if source != destination:
@@ -84,10 +79,10 @@ def _spop(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if len(counts) > 1:
         raise CallRefused(SYNTAX_ERROR)
     count = count_of(counts[0]) if counts else 1
-    members = _members(keys, key)
+    members = keys.collection(key, PlainSet)
     chosen = choose(members, count, seed)
     if len(chosen) == len(members):
-        keys.changed(key, _EMPTY, b"spop")
+        keys.changed(key, PlainSet(), b"spop")
     else:
         _srem(keys, (key, *chosen), b"spop")
     if counts:
@@ -100,7 +95,7 @@ def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if len(counts) > 1:
         raise CallRefused(SYNTAX_ERROR)
     count = integer(counts[0]) if counts else 1
-    chosen = choose(_members(keys, key), count, seed)
+    chosen = choose(keys.collection(key, PlainSet), count, seed)
     if counts:
         return chosen
     return chosen[0] if chosen else None
@@ -108,7 +103,7 @@ def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _distinct(keys: Keyspace, names: Sequence[bytes]) -> list[PlainSet]:
     """Return the sets of these keys, each once. A request may name a large set thousands of times."""
-    return [_members(keys, name) for name in dict.fromkeys(names)]
+    return [keys.collection(name, PlainSet) for name in dict.fromkeys(names)]
 
 
 def _of_intersection(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
@@ -119,7 +114,7 @@ def _of_intersection(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, 
 
 
 def _of_difference(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
-    return _members(keys, names[0]), _distinct(keys, names[1:])
+    return keys.collection(names[0], PlainSet), _distinct(keys, names[1:])
 
 
 def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
@@ -203,28 +198,26 @@ def _sdiffstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _sscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    matches, members = scan_filter(arguments[1:]), list(_members(keys, arguments[0]))
+    matches, members = scan_filter(arguments[1:]), list(keys.collection(arguments[0], PlainSet))
     return scanned(members, matches)
 
-
-_ALL_KEYS = (1, -1, 1)
 
 CALLS = (
     Call("sadd", -3, Access.WRITE, _sadd, grows=True),
     Call("scard", 2, Access.READ, _scard),
-    Call("sdiff", -2, Access.READ, _filtered(_of_difference, _difference), _ALL_KEYS),
-    Call("sdiffstore", -3, Access.WRITE, _sdiffstore, _ALL_KEYS, grows=True),
-    Call("sinter", -2, Access.READ, _filtered(_of_intersection, _intersection), _ALL_KEYS),
+    Call("sdiff", -2, Access.READ, _filtered(_of_difference, _difference), ALL_KEYS),
+    Call("sdiffstore", -3, Access.WRITE, _sdiffstore, ALL_KEYS, grows=True),
+    Call("sinter", -2, Access.READ, _filtered(_of_intersection, _intersection), ALL_KEYS),
     Call("sintercard", -3, Access.READ, _sintercard, COUNTED_KEYS, since=3),
-    Call("sinterstore", -3, Access.WRITE, _sinterstore, _ALL_KEYS, grows=True),
+    Call("sinterstore", -3, Access.WRITE, _sinterstore, ALL_KEYS, grows=True),
     Call("sismember", 3, Access.READ, _sismember),
     Call("smembers", 2, Access.READ, _smembers),
     Call("smismember", -3, Access.READ, _smismember),
-    Call("smove", 4, Access.WRITE, _smove, (1, 2, 1)),
+    Call("smove", 4, Access.WRITE, _smove, TWO_KEYS),
     Call("spop", -2, Access.WRITE, _spop, given=Given.SEED),
     Call("srandmember", -2, Access.READ, _srandmember, given=Given.SEED),
     Call("srem", -3, Access.WRITE, _srem),
     Call("sscan", -3, Access.READ, _sscan),
-    Call("sunion", -2, Access.READ, _sunion, _ALL_KEYS),
-    Call("sunionstore", -3, Access.WRITE, _sunionstore, _ALL_KEYS, grows=True),
+    Call("sunion", -2, Access.READ, _sunion, ALL_KEYS),
+    Call("sunionstore", -3, Access.WRITE, _sunionstore, ALL_KEYS, grows=True),
 )

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import IntEnum
-from hashlib import sha1
+from itertools import chain, repeat
 from struct import Struct
 from typing import Any
 
@@ -22,6 +22,7 @@ from txraft.interfaces import IRestoring
 from txraft.kv.store.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.store.deadlines import Clock, Deadlines
 from txraft.kv.store.entries import pack_fields, unpack_fields
+from txraft.kv.store.lua_states import sha1_hex
 from txraft.kv.store.values import KEY_BYTES
 from txraft.kv.store.versions import check_version
 
@@ -114,29 +115,23 @@ def chunks_of(
     parts = [b"txraft kv %d\n" % version, _SNAPSHOT_HEAD.pack(applied_index, len(state))]
     size = 0
     for key, value in state.items():
-        if type(value) is not bytes:
-            for part in _parts_of(value):
-                parts += (pack(len(key), len(part) + _TYPED), key, part)
-                size += len(part)
-                if size >= SNAPSHOT_CHUNK_BYTES:
-                    yield b"".join(parts)
-                    parts, size = [], 0
+        if type(value) is bytes:
+            parts += (pack(len(key), len(value)), key, value)
+            size += _PAIR.size + len(key) + len(value)
+            if size >= SNAPSHOT_CHUNK_BYTES:
+                yield b"".join(parts)
+                parts, size = [], 0
             continue
-        parts += (pack(len(key), len(value)), key, value)
-        size += _PAIR.size + len(key) + len(value)
-        if size >= SNAPSHOT_CHUNK_BYTES:
-            yield b"".join(parts)
-            parts, size = [], 0
-    for key, index in watched.items():
-        part = pack_fields(_Part.WATCHED, [_NUMBER.pack(index)])
+        for part in _parts_of(value):
+            parts += (pack(len(key), len(part) + _TYPED), key, part)
+            size += len(part)
+            if size >= SNAPSHOT_CHUNK_BYTES:
+                yield b"".join(parts)
+                parts, size = [], 0
+    watches = ((key, pack_fields(_Part.WATCHED, [_NUMBER.pack(index)])) for key, index in watched.items())
+    for key, part in chain(watches, zip(repeat(b""), others)):
         parts += (pack(len(key), len(part) + _TYPED), key, part)
         size += len(key) + len(part)
-        if size >= SNAPSHOT_CHUNK_BYTES:
-            yield b"".join(parts)
-            parts, size = [], 0
-    for part in others:
-        parts += (pack(0, len(part) + _TYPED), part)
-        size += len(part)
         if size >= SNAPSHOT_CHUNK_BYTES:
             yield b"".join(parts)
             parts, size = [], 0
@@ -223,7 +218,7 @@ class Restoring:
             for field in fields:
                 self.deadlines.set(field[_NUMBER.size :], _NUMBER.unpack_from(field)[0])
         elif kind == bytes([_Part.SCRIPTS]):
-            self.scripts.update((sha1(field, usedforsecurity=False).hexdigest().encode(), field) for field in fields)
+            self.scripts.update((sha1_hex(field), field) for field in fields)
         else:
             raise ValueError(f"unknown type {kind!r} of the value of {key[:40]!r}; use a newer version of txraft")
 

@@ -20,13 +20,7 @@ from txraft.kv.store.values import (
     parse_score,
 )
 
-_EMPTY = SortedSet()
 _NOT_A_NUMBER = Refused(b"ERR resulting score is not a number (NaN)")
-
-
-def _members(keys: Keyspace, key: bytes) -> SortedSet:
-    found = keys.find(key, SortedSet)
-    return _EMPTY if found is None else found
 
 
 def _score(text: bytes, version: int) -> float:
@@ -96,15 +90,15 @@ def _zrem(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _zscore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return _members(keys, arguments[0]).scores.get(arguments[1])
+    return keys.collection(arguments[0], SortedSet).scores.get(arguments[1])
 
 
 def _zmscore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return list(map(_members(keys, arguments[0]).scores.get, arguments[1:]))
+    return list(map(keys.collection(arguments[0], SortedSet).scores.get, arguments[1:]))
 
 
 def _zcard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return len(_members(keys, arguments[0]))
+    return len(keys.collection(arguments[0], SortedSet))
 
 
 def _rank(members: SortedSet, member: bytes) -> int | None:
@@ -113,11 +107,11 @@ def _rank(members: SortedSet, member: bytes) -> int | None:
 
 
 def _zrank(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return _rank(_members(keys, arguments[0]), arguments[1])
+    return _rank(keys.collection(arguments[0], SortedSet), arguments[1])
 
 
 def _zrevrank(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    members = _members(keys, arguments[0])
+    members = keys.collection(arguments[0], SortedSet)
     rank = _rank(members, arguments[1])
     return None if rank is None else len(members) - 1 - rank
 
@@ -230,7 +224,7 @@ def _range(by: bytes | None = None, is_reversed: bool = False) -> Callable[[Keys
             find = _by_rank(first, last, options.is_reversed)
         else:
             find = _SLICES[options.by](*((last, first) if options.is_reversed else (first, last)))
-        members = _members(keys, key)
+        members = keys.collection(key, SortedSet)
         start, stop = find(members)
         return _page(members.order, start, stop, options)
 
@@ -255,7 +249,7 @@ def _page(order: Sequence[tuple[float, bytes]], start: int, stop: int, options: 
 def _counted(make: Callable[[bytes, bytes], Slice]) -> Callable[[Keyspace, Sequence[bytes]], object]:
     def count(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, first, last = arguments
-        start, stop = make(first, last)(_members(keys, key))
+        start, stop = make(first, last)(keys.collection(key, SortedSet))
         return stop - start
 
     return count
@@ -266,7 +260,7 @@ def _remove_range(keys: Keyspace, key: bytes, members: SortedSet, start: int, st
         return
     if stop - start == len(members):
         # As after DEL, the members are freed in slices.
-        keys.changed(key, _EMPTY, event)
+        keys.changed(key, SortedSet(), event)
         return
     members.remove_range(start, stop)
     keys.changed(key, members, event)
@@ -303,7 +297,7 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
 
 def _zscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
-    order = list(_members(keys, arguments[0]).order)
+    order = list(keys.collection(arguments[0], SortedSet).order)
     names = list(map(itemgetter(1), order))
     return scanned(names, matches, lambda place: (names[place], b"%.17g" % order[place][0]))
 

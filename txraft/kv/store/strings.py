@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from txraft.kv.store.calls import Access, Call, Given, draw_from, integer
+from txraft.kv.store.calls import (
+    NO_KEYS,
+    TWO_KEYS,
+    Access,
+    Call,
+    Given,
+    draw_from,
+    integer,
+)
 from txraft.kv.store.decimals import add_decimals
 from txraft.kv.store.values import (
     NOT_A_FLOAT,
@@ -142,19 +150,17 @@ def _randomkey(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return keys.random_key(draw_from(arguments[0]))
 
 
-_TWO_KEYS = (1, 2, 1)
-
 CALLS = (
-    Call("copy", -3, Access.WRITE, _copy, _TWO_KEYS, grows=True),
+    Call("copy", -3, Access.WRITE, _copy, TWO_KEYS, grows=True),
     Call("delex", -2, Access.WRITE, _delex),
     Call("getdel", 2, Access.WRITE, _getdel),
     Call("getrange", 4, Access.READ, _getrange),
     Call("getset", 3, Access.WRITE, _getset, grows=True),
     Call("incrbyfloat", 3, Access.WRITE, _incrbyfloat, grows=True),
     Call("msetnx", -3, Access.WRITE, _msetnx, (1, -1, 2), grows=True),
-    Call("randomkey", 1, Access.READ, _randomkey, (0, 0, 0), Given.SEED, since=3),
-    Call("rename", 3, Access.WRITE, _rename, _TWO_KEYS),
-    Call("renamenx", 3, Access.WRITE, _renamenx, _TWO_KEYS),
+    Call("randomkey", 1, Access.READ, _randomkey, NO_KEYS, Given.SEED, since=3),
+    Call("rename", 3, Access.WRITE, _rename, TWO_KEYS),
+    Call("renamenx", 3, Access.WRITE, _renamenx, TWO_KEYS),
     Call("setrange", 4, Access.WRITE, _setrange, given=Given.LIMIT, grows=True),
     Call("substr", 4, Access.READ, _getrange),
 )

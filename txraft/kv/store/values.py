@@ -137,6 +137,7 @@ def size_of(key: bytes, value: bytes | Collection) -> int:
 
 
 _FEW_KEYS = 1000
+_EMPTY: dict[type, Any] = {kind: kind() for kind in (Hash, PlainSet, SortedSet)}
 
 MAX_WATCHED = 10_000
 """How many keys can be watched at a time. All servers must forget the same ones, so this must never change."""
@@ -235,6 +236,11 @@ class Keyspace:
             raise WrongType
         return value
 
+    def collection(self, key: bytes, kind: type[Container]) -> Container:
+        """Return what `find` does, but an empty collection instead of None."""
+        found = self.find(key, kind)
+        return _EMPTY[kind] if found is None else found
+
     def holds(self, key: bytes) -> bool:
         """Return whether there is a value, of any type."""
         return key in self._state and not (self._has_ended and self._is_over(key))
@@ -329,6 +335,17 @@ class Keyspace:
         """Free a value that no key holds any more. A large one is freed in slices."""
         if value and type(value) is not bytes and (parts := self._garbage.parts_of(value)):
             self._garbage.add(parts, self.used_bytes + value.counted, self.used_bytes)
+
+    def _replace(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int, order: list[bytes]) -> None:
+        """Replace all keys. The old ones are freed in slices, and so is SCAN's `order` of them."""
+        parts = [self._state, self._deadlines, *self._deadlines.runs, order, self._listed]
+        self._garbage.add(parts, self.used_bytes, used_bytes)
+        self._state, self._deadlines, self.used_bytes, self._listed = state, deadlines, used_bytes, []
+
+    def free_slice(self) -> bool:
+        """Free some of the memory of removed values. Each call of `apply` does this. Return whether more is left."""
+        self._garbage.free(self.used_bytes)
+        return bool(self._garbage)
 
     def remove(self, key: bytes, event: bytes | None = b"del") -> bool:
         """Remove `key`. Return False if there is none."""

@@ -1,4 +1,4 @@
--- Counts the work and the memory of scripts, and stops them at the limits of the budget. See txraft/kv/budget.py.
+-- Counts the work and the memory of scripts, and stops them at the limits of the budget. See ../budget.py.
 --
 -- The instructions in the files of this directory count, too. So their code is part of a version of the machine, and
 -- only comments may change. `core` is what these files share, and `host` has the functions of Python.
@@ -110,7 +110,7 @@ end
 
 core.ask, core.charge, core.check, core.comparing, core.made, core.stop = ask, charge, check, comparing, made, stop
 
--- What txraft/kv/metering.py inserts
+-- What ../metering.py inserts
 
 core.joined = setmetatable({}, {
     __concat = function(_, text)

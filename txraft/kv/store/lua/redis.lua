@@ -1,4 +1,4 @@
--- The library `redis`, and the function that runs a script. See txraft/kv/interpreter.py for the other side.
+-- The library `redis`, and the function that runs a script. See ../interpreter.py for the other side.
 --
 -- Values cross the border to Python as a flat list of *tokens*, in pieces. A string, a number, nil or false stands for
 -- itself. `true` is followed by a kind, such as "map", and then by its value or by the number of its elements.

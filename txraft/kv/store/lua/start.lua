@@ -1,4 +1,4 @@
--- Loads the other files into a new state, and returns the function that runs a script. See txraft/kv/interpreter.py.
+-- Loads the other files into a new state, and returns the function that runs a script. See ../interpreter.py.
 local code_of, max_memory, piece, execute, meter, next_piece, note, permits, sha1hex, take_piece, get_source = ...
 local host = {
     execute = execute, get_source = get_source, meter = meter, next_piece = next_piece, note = note, permits = permits,
