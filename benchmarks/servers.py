@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pathlib
+import random
 import signal
 import socket
 import ssl
@@ -79,9 +80,13 @@ class Server:
 
 
 def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [each.getsockname()[1] for each in sockets]
+    """Return ports below those that the system gives to outgoing connections, which could take them first."""
+    ports: set[int] = set()
+    while len(ports) < count:
+        port = random.randrange(10_000, 20_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            ports.add(port)
+    return [*ports]
 
 
 @contextlib.contextmanager
@@ -159,4 +164,5 @@ def leader_of(servers: list[Server]) -> Server:
             if server.is_leader:
                 return server
         time.sleep(0.02)
-    raise TimeoutError("no leader; see the servers' output")
+    ends = [(server.directory / "output").read_text()[-1000:] for server in servers]
+    raise TimeoutError("\n\n".join(["there is no leader. The servers' output ends with:", *ends]))
