@@ -268,6 +268,25 @@ NOTHING_DONE = (NotLeader, Overloaded, CommandTooLarge, Stopped, SessionExpired)
 """A proposal that fails with one of these did nothing. After any other error, the command may still take effect."""
 
 
+class LockLost(TxraftError):
+    """A lock of `txraft.parts.Locks` has ended, or may have ended, while its holder still relied on it."""
+
+
+class LockTimeout(TxraftError, TimeoutError):
+    """Others held a lock of `txraft.parts.Locks` for the whole time that the caller was willing to wait."""
+
+    def __init__(self, name: str, seconds: float) -> None:
+        super().__init__(f"the lock {name!r} is still held by others after {seconds} seconds")
+
+
+class QueueFull(TxraftError):
+    """
+    A queue of `txraft.parts.Jobs` has no space. No job was added.
+
+    If a command of yours called `put`, the changes that it had made before stay.
+    """
+
+
 class TransferFailed(TxraftError):
     """A snapshot didn't reach another server. The message says why. It can be sent again."""
 

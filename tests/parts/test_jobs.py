@@ -1,0 +1,301 @@
+"""`Jobs` as a machine, without a cluster."""
+
+from __future__ import annotations
+
+import heapq
+import random
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+
+from tests.support.parts import seconds, spend, state_of
+from txraft.parts import Claimed, Failed, Jobs, QueueFull, QueueInfo, Totals
+
+
+def run(jobs: Jobs, error: str | None = None, queue: str = "") -> object:
+    """Finish the next job, or fail it with an error. Return its payload, or None."""
+    job = jobs.claim("worker", queue=queue)
+    if job is not None:
+        assert jobs.finish(job.id, job.token) if error is None else jobs.fail(job.id, job.token, error)
+    jobs.check()
+    return job and job.payload
+
+
+def test_jobs_come_by_due_time_and_then_in_their_order() -> None:
+    jobs = Jobs()
+    assert [jobs.put("late", delay=seconds(5)), jobs.put("a"), jobs.put("other", queue="q"), jobs.put("b")] == [
+        1,
+        2,
+        3,
+        4,
+    ]
+    assert [run(jobs) for _ in range(3)] == ["a", "b", None]
+    assert jobs.wake_at() == seconds(5)
+    spend(jobs, 5)
+    assert [run(jobs), run(jobs, queue="q"), jobs.wake_at()] == ["late", "other", None]
+
+
+def test_a_late_worker_is_refused() -> None:
+    jobs = Jobs()
+    jobs.put("a")
+    assert jobs.claim("slow", seconds(10)) == Claimed(1, 1, "a", 1)
+    spend(jobs, 9)
+    assert jobs.renew(1, 1, seconds(10))
+    assert jobs.renew(1, 1, seconds(1))
+    spend(jobs, 9)
+    assert jobs.claim("next") is None
+    spend(jobs, 1)
+    assert not jobs.finish(1, 1)
+    assert jobs.claim("next") == Claimed(1, 2, "a", 2)
+    state = state_of(jobs)
+    assert not (jobs.finish(1, 1) or jobs.fail(1, 1, "late") or jobs.renew(1, 1, seconds(99)))
+    assert state_of(jobs) == state
+    assert [jobs.finish(1, 2), jobs.finish(1, 2)] == [True, False]
+
+
+def test_a_repeated_claim_returns_the_same_job() -> None:
+    jobs = Jobs()
+    for payload in "abc":
+        jobs.put(payload)
+    assert jobs.claim("w") == jobs.claim("w") == Claimed(1, 1, "a", 1)
+    assert jobs.finish_and_claim(1, 1, "w") == (True, Claimed(2, 2, "b", 1))
+    assert jobs.finish_and_claim(1, 1, "w") == (False, Claimed(2, 2, "b", 1))
+    assert jobs.turn("w") == 0
+
+
+@pytest.mark.parametrize(
+    ("backoff", "pauses"), [(1000, [1000, 2000, 3600, 3600]), (0, [0] * 50), (366 * 86400, [366 * 86400] * 50)]
+)
+def test_the_pause_doubles_up_to_an_hour_until_the_job_has_failed(backoff: int, pauses: list[int]) -> None:
+    jobs = Jobs()
+    jobs.put("a", attempts=len(pauses) + 1, backoff=seconds(backoff))
+    for pause in pauses:
+        assert run(jobs, "oops") == "a"
+        assert jobs.overview()[0].due == seconds(pause)
+        spend(jobs, pause)
+    run(jobs, "x" * 5000)
+    assert jobs.failed() == [Failed(1, "a", len(pauses) + 1, "x" * 1000, jobs.now)]
+
+
+def test_a_job_that_kills_its_workers_ends_as_failed_and_can_be_retried() -> None:
+    jobs = Jobs()
+    jobs.put("poison", attempts=2)
+    for worker in ("ann", "bob"):
+        assert jobs.claim(worker) is not None
+        spend(jobs, 30)
+    assert jobs.claim("cleo") is None
+    assert "the lease ended: the worker bob has died" in jobs.failed()[0].error
+    assert [jobs.retry(1), jobs.retry(1), jobs.drop(1)] == [True, False, False]
+    assert jobs.claim("cleo") == Claimed(1, 3, "poison", 1)
+
+
+def test_a_worker_that_leaves_gives_its_job_back_to_the_front() -> None:
+    jobs = Jobs()
+    jobs.put("a", attempts=1)
+    spend(jobs, 1)
+    jobs.put("b")
+    jobs.claim("ann")
+    jobs.leave("ann")
+    assert jobs.claim("bob") == Claimed(1, 2, "a", 1)
+    jobs.leave("bob", error="unreadable")
+    assert [each.error for each in jobs.failed()] == ["unreadable"]
+
+
+def test_only_the_newest_failed_jobs_are_kept_and_come_in_pages() -> None:
+    jobs = Jobs(max_failed=3)
+    for payload in "abcde":
+        jobs.put(payload, attempts=1)
+        run(jobs, "oops")
+    assert [[each.payload for each in jobs.failed(limit=2, after=after)] for after in (0, 4)] == [["c", "d"], ["e"]]
+    assert [jobs.drop(3), jobs.retry_all(), run(jobs), run(jobs, "again"), jobs.drop_all()] == [True, 2, "d", "e", 1]
+    assert jobs.totals() == Totals(put=5, finished=1, failed=6, queues=0)
+
+
+def test_a_key_counts_while_its_job_waits_or_runs() -> None:
+    jobs = Jobs(max_jobs=1)
+    assert [jobs.put("a", key="k", attempts=1), jobs.put("b", key="k"), jobs.put("c", key="k", queue="q")] == [1, 1, 2]
+    jobs.claim("worker")
+    assert jobs.put("d", key="k") == 1
+    run(jobs, "oops")
+    assert jobs.put("e", key="k") == 3
+    assert not jobs.retry(1)
+    assert run(jobs) == "e"
+    assert jobs.retry(1)
+    assert jobs.put("f", key="k") == 1
+
+
+def test_a_full_queue_refuses_a_job_and_can_say_so_in_advance() -> None:
+    jobs = Jobs(max_jobs=2)
+    jobs.put("a")
+    jobs.claim("worker")
+    jobs.require_space()
+    with pytest.raises(QueueFull):
+        jobs.require_space(2)
+    jobs.put("b")
+    state = state_of(jobs)
+    with pytest.raises(QueueFull, match="the queue has 2 jobs, and max_jobs is 2"):
+        jobs.put("c")
+    assert state_of(jobs) == state
+    jobs.set_limits(None)
+    jobs.put("c", delay=seconds(1))
+    assert jobs.overview() == [QueueInfo("", waiting=2, ready=1, running=1, failed=0, due=timedelta())]
+
+
+def test_a_payload_does_not_change_with_the_state_that_it_came_from() -> None:
+    jobs, cart = Jobs(), ["nuts"]
+    jobs.put(cart)
+    cart.clear()
+    assert run(jobs) == ["nuts"]
+
+
+def test_as_many_idle_workers_have_their_turn_as_jobs_are_due() -> None:
+    jobs, workers = Jobs(), ["w0", "w1", "w2", "w3"]
+    for worker in reversed(workers):
+        jobs.claim(worker)
+    jobs.put("later", delay=seconds(1))
+    assert [*map(jobs.turn, workers)] == [None] * 4
+    spend(jobs, 1)
+    assert [*map(jobs.turn, workers)] == [0, 1, 2, 3]
+    jobs.put("now")
+    assert [*map(jobs.turn, workers)] == [0, 0, 1, 1]
+    jobs.claim("w0")
+    assert [*map(jobs.turn, workers[1:])] == [0, 1, 2]
+
+
+def test_random_commands_keep_the_state_sound_and_leave_nothing_behind() -> None:
+    rng, jobs = random.Random(1), Jobs(max_failed=2)
+    queues, workers, claims = ["", "q"], ["ann", "bob", "cleo"], [Claimed(0, 0, None, 0)]
+    for _ in range(3000):
+        queue, worker, old = rng.choice(queues), rng.choice(workers), rng.choice(claims[-3:])
+        match rng.randrange(9):
+            case 0 | 1:
+                jobs.put(0, queue=queue, key=rng.choice([None, "k"]), delay=seconds(rng.randrange(3)), attempts=2)
+            case 2 | 3:
+                claims += filter(None, [jobs.claim(worker, seconds(2), queue)])
+            case 4:
+                jobs.finish(old.id, old.token)
+            case 5:
+                jobs.fail(old.id, old.token, "oops")
+            case 6:
+                jobs.leave(worker, queue)
+            case 7:
+                rng.choice([jobs.retry, jobs.drop])(old.id)
+        spend(jobs, rng.choice([0, 0, 1]))
+    spend(jobs, 100)
+    for queue in queues:
+        jobs.retry_all(queue)
+        while run(jobs, queue=queue) is not None:
+            pass
+        jobs.drop_all(queue)
+        for worker in [*workers, "worker"]:
+            jobs.leave(worker, queue)
+    assert [name for name, value in state_of(jobs).items() if value and not isinstance(value, int)] == []
+
+
+class Counted(timedelta):
+    """A due time that counts how often C code, such as that of a heap, compares it."""
+
+    comparisons = 0
+
+    def __eq__(self, other: object) -> bool:
+        Counted.comparisons += 1
+        return super().__eq__(other)
+
+    __hash__ = timedelta.__hash__
+
+
+def lines_of(work: Callable[[], object]) -> int:
+    """Return how many lines of Python a function runs."""
+    events = []
+
+    def trace(*event: object) -> object:
+        events.append(event)
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return len(events)
+
+
+def cost_with(size: int) -> tuple[int, int]:
+    """Return the lines and the comparisons that each kind of call costs while so many jobs become due at once."""
+    jobs = Jobs()
+    for number in range(size):
+        jobs.put(number, delay=seconds(1), key=str(number))
+    heap = jobs._queues[""].waiting
+
+    def work() -> None:
+        jobs.elapsed += seconds(100)
+        jobs.wake()
+        jobs.put(0, key="new")
+        for worker in ("finishes", "fails", "leaves", "dies"):
+            job = jobs.claim(worker)
+            jobs.renew(job.id, job.token)
+            if worker == "finishes":
+                jobs.finish_and_claim(job.id, job.token, worker)
+            elif worker == "fails":
+                jobs.fail(job.id, job.token, "oops")
+        jobs.leave("leaves")
+        jobs.wake_at(), jobs.turn("idle"), jobs.overview(), jobs.totals(), jobs.failed()
+
+    lines = lines_of(work)
+    heap[:] = [(Counted(seconds=due.total_seconds()), job_id) for due, job_id in heap]
+    heapq.heapify(heap)
+    Counted.comparisons = 0
+    work()
+    return lines, Counted.comparisons
+
+
+@pytest.mark.parametrize("size", [20_000, pytest.param(1_000_000, marks=pytest.mark.long)])
+def test_calls_cost_the_same_with_many_jobs_apart_from_the_heap(size: int) -> None:
+    (few_lines, few_comparisons), (lines, comparisons) = cost_with(1100), cost_with(size)
+    assert lines < 1.01 * few_lines
+    assert few_comparisons < comparisons < 2.5 * few_comparisons
+
+
+def test_renewals_and_finished_jobs_leave_no_timers() -> None:
+    jobs = Jobs()
+    jobs.put("long")
+    jobs.claim("long", timedelta(days=1))
+    for _ in range(50):
+        jobs.put("short")
+        jobs.renew(1, 1, timedelta(days=1))
+        spend(jobs, 1)
+        run(jobs)
+    assert (len(jobs._ends), jobs._alarms, jobs._queues[""].waiting) == (1, [], [])
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda jobs: jobs.put("a", delay=seconds(-1)), "delay is -1 seconds; use 0 seconds to 366 days"),
+        (lambda jobs: jobs.put("a", delay=5), "delay is 5; use a timedelta"),
+        (lambda jobs: jobs.put("a", backoff=timedelta.max), "backoff is"),
+        (lambda jobs: jobs.put("a", attempts=0), "attempts is 0; use 1 to"),
+        (lambda jobs: jobs.put("a", attempts=float("nan")), "attempts is nan; use a whole number"),
+        (lambda jobs: jobs.put("a", key=""), "key has 0 characters"),
+        (lambda jobs: jobs.put("a", key=17), "key is 17; use a text"),
+        (lambda jobs: jobs.put("a", queue=None), "queue is None; use a text"),
+        (lambda jobs: jobs.claim(""), "worker has 0 characters"),
+        (lambda jobs: jobs.renew(1, 1, timedelta.max), "lease is"),
+        (lambda jobs: jobs.finish_and_claim(1, 1, "w", timedelta()), "lease is 0 seconds"),
+        (lambda jobs: jobs.set_limits(0), "max_jobs is 0; use 1 to"),
+        (lambda jobs: jobs.set_limits(5, -1), "max_failed is -1"),
+        (lambda jobs: jobs.failed(limit=10**9), "limit is 1000000000; use 0 to 1000"),
+        (lambda jobs: Jobs(max_jobs=0), "max_jobs is 0"),
+    ],
+)
+def test_a_wrong_argument_is_named_and_changes_nothing(call: Callable[[Jobs], object], text: str) -> None:
+    jobs = Jobs()
+    jobs.put("a")
+    jobs.claim("w")
+    state = state_of(jobs)
+    with pytest.raises((ValueError, TypeError), match=text):
+        call(jobs)
+    assert state_of(jobs) == state

@@ -1,0 +1,24 @@
+"""
+Machines that you can use as attributes of yours: `Locks`, `Jobs` and `Schedule`.
+
+They use only txraft's public names, as a part of yours would. Their state and their commands are a format that later
+releases must read: tests/parts/test_format.py has a frozen log and snapshot.
+"""
+
+from txraft.errors import LockLost, LockTimeout, QueueFull
+from txraft.parts.jobs import Claimed, Failed, Jobs, QueueInfo, Totals
+from txraft.parts.locks import Holder, LockInfo, Locks
+
+__all__ = [
+    "Claimed",
+    "Failed",
+    "Holder",
+    "Jobs",
+    "LockInfo",
+    "LockLost",
+    "LockTimeout",
+    "Locks",
+    "QueueFull",
+    "QueueInfo",
+    "Totals",
+]

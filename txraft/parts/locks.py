@@ -1,0 +1,225 @@
+"""`Locks`: the replicated state of locks and semaphores. `txraft.parts.holding` is the client's side."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import islice
+
+from txraft import Machine, command, query
+from txraft.errors import LockLost
+from txraft.parts import timers
+from txraft.parts.arguments import LEASE, MAX_ROWS, require_lease, require_number, require_text
+
+MAX_COUNT = 1000
+PLACE = timedelta(seconds=10)
+"""How long a place in the line lasts at most without renewal. So dead waiters are gone soon, whatever their leases."""
+
+
+@dataclass(frozen=True)
+class Holder:
+    """
+    A holder of a lock.
+
+    :ivar owner: the name that the holder gave itself.
+    :ivar token: its fencing token.
+    """
+
+    owner: str
+    token: int
+
+
+@dataclass(frozen=True)
+class LockInfo:
+    """
+    A lock that is in use.
+
+    :ivar count: how many may hold it at once.
+    :ivar holders: its ten oldest holders.
+    :ivar held: how many hold it.
+    :ivar waiting: how many wait for it.
+    """
+
+    name: str
+    count: int
+    holders: list[Holder]
+    held: int
+    waiting: int
+
+
+@dataclass(slots=True)
+class _Lease:
+    """What a holder or a waiter has. A waiter's token is 0."""
+
+    owner: str
+    token: int
+    end: timedelta
+
+
+@dataclass(slots=True)
+class _Lock:
+    """Both dicts have leases by claim, the oldest first."""
+
+    count: int
+    holders: dict[str, _Lease]
+    waiters: dict[str, _Lease]
+
+
+class Locks(Machine):
+    """
+    Locks by name: first come, first served. Clients use `hold`, and commands use `require`.
+
+    A lock exists only while it is held. Every command may be repeated after `OutcomeUnknown`.
+    """
+
+    _locks: dict[str, _Lock]
+    _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
+    _last_token: int
+
+    @command
+    def acquire(
+        self, name: str, claim: str, lease: timedelta = LEASE, owner: str = "", count: int = 1, wait: bool = True
+    ) -> int | None:
+        """
+        Take a lock and return its token, or join the line and return None. `hold` does this for you.
+
+        A place in the line lasts for `lease`, and for 10 seconds at most. Call this again to keep the place. Also call
+        it when `token` shows your turn, because until then you have the lock only for the rest of that time.
+
+        :param claim: a random text that identifies the caller. The same claim keeps its place or its token.
+        :param owner: a name for people. Two claims exclude each other even if it is the same.
+        :param count: how many may hold the lock at once.
+        :param wait: False: don't join the line.
+        :raises ValueError: the lock is in use with another count.
+        """
+        _require_valid(name, lease, owner, count)
+        require_text("claim", claim)
+        lock = self._locks.setdefault(name, _Lock(count, {}, {}))
+        if lock.count != count:
+            raise ValueError(f"count is {count}, but the lock {name!r} is in use with count={lock.count}; use the same")
+        if claim not in lock.holders and claim not in lock.waiters:
+            if not wait and len(lock.holders) == count:
+                return None
+            lock.waiters[claim] = _Lease(owner, 0, self.elapsed)
+            timers.add(self._ends, (self.elapsed, name, claim))
+            self._pass_on(name)
+        if claim in lock.waiters:
+            self._extend(name, claim, lock.waiters[claim], min(lease, PLACE))
+            return None
+        self._extend(name, claim, lock.holders[claim], lease)
+        return lock.holders[claim].token
+
+    @command
+    def renew(self, name: str, token: int, lease: timedelta = LEASE) -> bool:
+        """Keep a lock for at least `lease` from now. Return False if the token no longer holds it."""
+        require_lease(lease)
+        for claim, held in self._holders(name).items():
+            if held.token == token:
+                self._extend(name, claim, held, lease)
+                return True
+        return False
+
+    @command
+    def release(self, name: str, claim: str) -> bool:
+        """Give up a lock, or a place in its line. Return whether the claim held the lock."""
+        lock = self._locks.get(name)
+        if lock is None:
+            return False
+        was_held = claim in lock.holders
+        if was_held or claim in lock.waiters:
+            self._remove(name, claim)
+            self._pass_on(name)
+        return was_held
+
+    @query
+    def require(self, name: str, token: int) -> None:
+        """
+        Check a fencing token. In a command of yours, call this before you change anything.
+
+        :raises LockLost: the token doesn't hold the lock.
+        """
+        if all(held.token != token for held in self._holders(name).values()):
+            raise LockLost(f"the token {token!r} doesn't hold the lock {name!r}; take the lock again")
+
+    @query
+    def token(self, name: str, claim: str) -> int | None:
+        """Return the token of a claim, or None if it doesn't hold the lock. A waiter watches this."""
+        held = self._holders(name).get(claim)
+        return None if held is None else held.token
+
+    @query
+    def owner(self, name: str) -> str | None:
+        """Return the owner of a lock's oldest holder, or None if the lock is free. Watch this to follow an election."""
+        return next((held.owner for held in self._holders(name).values()), None)
+
+    @query
+    def holders(self, name: str) -> list[Holder]:
+        """Return the holders of a lock, the oldest first."""
+        return [Holder(held.owner, held.token) for held in self._holders(name).values()]
+
+    @query
+    def size(self) -> int:
+        """Return how many locks are in use."""
+        return len(self._locks)
+
+    @query
+    def overview(self, limit: int = 100) -> list[LockInfo]:
+        """Return up to `limit` locks, beginning with the one that has been in use for longest."""
+        require_number("limit", limit, 0, MAX_ROWS)
+        return [
+            LockInfo(name, lock.count, self.holders(name)[:10], len(lock.holders), len(lock.waiters))
+            for name, lock in islice(self._locks.items(), limit)
+        ]
+
+    def wake_at(self) -> timedelta | None:
+        return self._ends[0][0] if self._ends else None
+
+    def wake(self) -> None:
+        ended = timers.due(self._ends, self.elapsed)
+        for _, name, claim in ended:
+            self._remove(name, claim)
+        # Only now, so that no lock goes to a waiter whose place has ended, too.
+        for name in dict.fromkeys(name for _, name, _ in ended):
+            self._pass_on(name)
+
+    def check(self) -> None:
+        ends, tokens = [], []
+        for name, lock in self._locks.items():
+            assert 0 < len(lock.holders) <= lock.count, f"{name!r} has {len(lock.holders)} holders"
+            assert not lock.waiters or len(lock.holders) == lock.count, f"{name!r} is free, but has waiters"
+            ends += [(each.end, name, claim) for claim, each in (*lock.holders.items(), *lock.waiters.items())]
+            tokens += [held.token for held in lock.holders.values()]
+        assert self._ends == sorted(ends), "the timers aren't those of the leases"
+        assert len(set(tokens)) == len(tokens), "two holders have the same token"
+        assert all(0 < token <= self._last_token for token in tokens), "a token wasn't issued"
+
+    def _holders(self, name: str) -> dict[str, _Lease]:
+        return self._locks[name].holders if name in self._locks else {}
+
+    def _extend(self, name: str, claim: str, lease: _Lease, duration: timedelta) -> None:
+        timers.remove(self._ends, (lease.end, name, claim))
+        # Never shorter: the caller may rely on an earlier answer.
+        lease.end = max(lease.end, self.elapsed + duration)
+        timers.add(self._ends, (lease.end, name, claim))
+
+    def _remove(self, name: str, claim: str) -> None:
+        lock = self._locks[name]
+        lease = (lock.holders if claim in lock.holders else lock.waiters).pop(claim)
+        timers.remove(self._ends, (lease.end, name, claim))
+
+    def _pass_on(self, name: str) -> None:
+        """Give a lock to its first waiters while it has space. Forget it if it stays free."""
+        lock = self._locks[name]
+        while lock.waiters and len(lock.holders) < lock.count:
+            claim = next(iter(lock.waiters))
+            lease = lock.holders[claim] = lock.waiters.pop(claim)
+            lease.token = self._last_token = self._last_token + 1
+        if not lock.holders:
+            del self._locks[name]
+
+
+def _require_valid(name: str, lease: timedelta, owner: str, count: int) -> None:
+    require_text("name", name)
+    require_lease(lease)
+    require_text("owner", owner, may_be_empty=True)
+    require_number("count", count, 1, MAX_COUNT)

@@ -1,0 +1,27 @@
+"""
+The timers of a part: a sorted list of tuples that begin with the time.
+
+Unlike a heap, such a list can drop any timer at once, so it never has stale ones. A change moves memory in proportion
+to the list's length. That suits leases, of which there are as many as live clients, but not waiting jobs.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from bisect import insort as add
+from itertools import takewhile
+from typing import Any, TypeVar
+
+__all__ = ["add", "due", "remove"]
+
+Timer = TypeVar("Timer", bound=tuple[Any, ...])
+
+
+def remove(timers: list[Timer], timer: Timer) -> None:
+    """Remove a timer that is in the list."""
+    del timers[bisect_left(timers, timer)]
+
+
+def due(timers: list[Timer], time: object) -> list[Timer]:
+    """Return the timers up to this time, the earliest first. They stay in the list."""
+    return [*takewhile(lambda timer: timer[0] <= time, timers)]
