@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import islice
 
 from txraft import Machine, command, query
 from txraft.errors import LockLost
 from txraft.parts import timers
-from txraft.parts.arguments import LEASE, MAX_ROWS, require_lease, require_number, require_text
+from txraft.parts.arguments import (
+    LEASE,
+    MAX_ROWS,
+    MIN_LEASE,
+    require_duration,
+    require_lease,
+    require_number,
+    require_text,
+)
 
 MAX_COUNT = 1000
 PLACE = timedelta(seconds=10)
@@ -65,6 +73,15 @@ class _Lock:
     waiters: dict[str, _Lease]
 
 
+@dataclass(slots=True)
+class _Turn:
+    """The last turn of `Locks.once`. `due` is when the next period begins."""
+
+    claim: str
+    time: datetime
+    due: datetime
+
+
 class Locks(Machine):
     """
     Locks by name: first come, first served. Clients use `hold`, and commands use `require`.
@@ -75,6 +92,7 @@ class Locks(Machine):
     _locks: dict[str, _Lock]
     _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
     _last_token: int
+    _turns: dict[str, _Turn]
 
     @command
     def acquire(
@@ -130,6 +148,33 @@ class Locks(Machine):
             self._remove(name, claim)
             self._pass_on(name)
         return was_held
+
+    @command
+    def once(self, name: str, period: timedelta, claim: str) -> bool:
+        """
+        Return True to one claim in each period, by the cluster's time of day. This takes no lock.
+
+        Periods have no fixed boundaries, which would separate callers whose clocks differ. The first turn begins one.
+        The next turn may be a tenth of a period early, but its period then begins on time. So callers that come once
+        in each period get a turn each time, and callers that come all the time get no more turns.
+
+        :param claim: a random text that identifies the caller. The same claim gets the same answer again.
+        """
+        require_text("name", name)
+        require_duration("period", period, MIN_LEASE)
+        require_text("claim", claim)
+        # Two for each one that is added, so that names of the past are forgotten without a timer.
+        for old in [*islice(self._turns, 2)]:
+            if (turn := self._turns.pop(old)).due > self.now:
+                self._turns[old] = turn
+        due = self.now
+        if (last := self._turns.get(name)) is not None:
+            # The last caller may have had a longer period.
+            due = max(due, min(last.due, last.time + period + period // 10))
+            if last.claim == claim or self.now < due - period // 10:
+                return last.claim == claim
+        self._turns[name] = _Turn(claim, self.now, due + period)
+        return True
 
     @query
     def require(self, name: str, token: int) -> None:
