@@ -1,17 +1,4 @@
-"""
-One server's part in Raft, as a state machine without I/O. Its owner (`txraft.node`) has the clock, network and disk.
-
-1. The owner passes inputs: `tick`, `step` (a message), `Leader.propose`, `request_read`. They change memory only.
-2. `ready` returns what all inputs since the last one have led to: messages to send, one write, and how far to apply.
-3. The owner carries that out, and calls `persisted` when the write is durable and `applied` when entries are applied.
-
-`Raft` has the state of the paper's Figure 2 that every server has. The rest is in `role`: a `Follower`, `PreCandidate`,
-`Candidate` or `Leader`, replaced on each transition. Two rules hold for all roles, and each has one place:
-
-- `step` compares the terms before a role sees a message (paper §5.1).
-- `send` holds messages back until the term and vote are durable. Likewise, `Log.durable_index` bounds what a follower
-  acknowledges, and what a leader counts of its own log.
-"""
+"""One server's part in Raft, as a state machine without I/O. `txraft.core` explains it."""
 
 from __future__ import annotations
 
