@@ -25,7 +25,8 @@ from txraft.interfaces import SnapshotWay
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.forking import Forker
-from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
+from txraft.node.settings import NodeSettings
+from txraft.node.snapshot_taking import SnapshotTaker
 from txraft.node.state import State, prepare
 from txraft.seams import Snapshot
 from txraft.storage.files import FileSystem
@@ -79,7 +80,7 @@ async def measure(reactor: Any, keys: int, directory: str) -> None:
     def describe() -> SnapshotMeta:
         return SnapshotMeta("c", machine.applied_index, 1, 0, b"{}", 1)
 
-    taker = SnapshotTaker(State(machine), store, describe, reactor, Forker(reactor, 10), TakingSettings())
+    taker = SnapshotTaker(State(machine), store, describe, reactor, Forker(reactor, 10), NodeSettings(server_id=""))
     work = Work(reactor, machine, keys)
     await deferLater(reactor, 3)
     work.show("none", 3, f"load average {os.getloadavg()[0]:.1f}")

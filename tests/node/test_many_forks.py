@@ -23,7 +23,8 @@ from txraft.interfaces import Snapshot, SnapshotWay
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.forking import Forker
-from txraft.node.snapshot_taking import SnapshotTaker, TakingSettings
+from txraft.node.settings import NodeSettings
+from txraft.node.snapshot_taking import SnapshotTaker
 from txraft.node.state import State, prepare
 from txraft.sessions.table import Opening
 from txraft.storage.files import FileSystem
@@ -108,7 +109,7 @@ class ManyForks(TestCase):
             lambda: meta(self.machine.applied_index),
             reactor,
             Forker(reactor, silence_s),
-            TakingSettings(),
+            NodeSettings(server_id=""),
         )
 
     async def content(self, snapshot: Snapshot) -> KeyValueMachine:

@@ -13,7 +13,8 @@ from tests.support.snapshot_cases import Server, meta
 from txraft.errors import ChildFailed, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, SnapshotWay
 from txraft.node.forking import IForker
-from txraft.node.snapshot_taking import RETRY_S, URGENT_RETRY_S, SnapshotTaker, TakingSettings
+from txraft.node.settings import NodeSettings
+from txraft.node.snapshot_taking import RETRY_S, URGENT_RETRY_S, SnapshotTaker
 from txraft.node.state import State
 from txraft.sessions.table import SessionTable
 
@@ -105,7 +106,7 @@ class TakerTests(SynchronousTestCase):
         self.addCleanup(globalLogPublisher.removeObserver, self.logged.append)
 
     def make(self):
-        settings = TakingSettings(snapshot_log_bytes=1000, snapshot_ratio=4, snapshot_slice_ms=5)
+        settings = NodeSettings(server_id="", snapshot_log_bytes=1000, snapshot_ratio=4, snapshot_slice_ms=5)
         state = State(self.machine, self.sessions)
         self.taker = SnapshotTaker(
             state, self.server.store, lambda: meta(self.machine.index), self.clock, self.forker, settings

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
 from itertools import accumulate
@@ -40,6 +41,7 @@ class EntryKind(IntEnum):
     CHECK = 4
 
 
+@dataclass(slots=True)
 class EntryRun:
     """
     Consecutive entries with the same term, kind and times. The same entries may be split into runs in another way.
@@ -50,25 +52,13 @@ class EntryRun:
     `encoded` belongs to the codec, which stores the run's encoding there. None before that. The core doesn't use it.
     """
 
-    __slots__ = ("commands", "elapsed_ms", "encoded", "first_index", "kind", "term", "time_ms")
-
-    def __init__(
-        self,
-        first_index: int,
-        term: int,
-        kind: EntryKind,
-        time_ms: int,
-        commands: list[bytes],
-        elapsed_ms: int = 0,
-        encoded: bytes | None = None,
-    ) -> None:
-        self.first_index = first_index
-        self.term = term
-        self.kind = kind
-        self.time_ms = time_ms
-        self.elapsed_ms = elapsed_ms
-        self.commands = commands
-        self.encoded = encoded
+    first_index: int
+    term: int
+    kind: EntryKind
+    time_ms: int
+    commands: list[bytes]
+    elapsed_ms: int = 0
+    encoded: bytes | None = field(default=None, compare=False, repr=False)
 
     @property
     def last_index(self) -> int:
@@ -96,18 +86,8 @@ class EntryRun:
             first_index, self.term, self.kind if kind is None else kind, self.time_ms, commands, self.elapsed_ms
         )
 
-    def _key(self) -> tuple[object, ...]:
-        return (self.first_index, self.term, self.kind, self.time_ms, self.commands, self.elapsed_ms)
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, EntryRun) and self._key() == other._key()
-
-    __hash__ = None  # type: ignore[assignment]
-
-    def __repr__(self) -> str:
-        return f"EntryRun{self._key()!r}"
-
-
+@dataclass(slots=True, init=False)
 class LogSlice:
     """
     The entries `[first_index, stop_index)` of a log, as runs. Immutable.
@@ -115,7 +95,9 @@ class LogSlice:
     An empty slice has no runs and `stop_index == first_index`.
     """
 
-    __slots__ = ("first_index", "runs", "stop_index")
+    first_index: int
+    runs: tuple[EntryRun, ...]
+    stop_index: int
 
     def __init__(self, first_index: int, runs: Sequence[EntryRun] = ()) -> None:
         self.first_index = first_index
@@ -130,14 +112,6 @@ class LogSlice:
     def __len__(self) -> int:
         return self.stop_index - self.first_index
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, LogSlice) and (self.first_index, self.runs) == (other.first_index, other.runs)
-
-    __hash__ = None  # type: ignore[assignment]
-
-    def __repr__(self) -> str:
-        return f"LogSlice({self.first_index}, {self.runs!r})"
-
 
 def is_contiguous(entries: LogSlice, prev_log_index: int, prev_log_term: int) -> bool:
     """Return whether `entries` follow the previous entry without a gap, and terms and times never decrease."""
@@ -151,17 +125,15 @@ def is_contiguous(entries: LogSlice, prev_log_index: int, prev_log_term: int) ->
     return entries.first_index == prev_log_index + 1
 
 
+@dataclass(slots=True)
 class _Span:
     """Where a run of the log begins, and its entries' term, kind and times."""
 
-    __slots__ = ("elapsed_ms", "first_index", "kind", "term", "time_ms")
-
-    def __init__(self, first_index: int, term: int, kind: EntryKind, time_ms: int, elapsed_ms: int) -> None:
-        self.first_index = first_index
-        self.term = term
-        self.kind = kind
-        self.time_ms = time_ms
-        self.elapsed_ms = elapsed_ms
+    first_index: int
+    term: int
+    kind: EntryKind
+    time_ms: int
+    elapsed_ms: int
 
 
 class Log:

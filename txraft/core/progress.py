@@ -7,6 +7,7 @@ The states are those of etcd's raft. Sources: Raft paper §5.3; thesis §10.2.2 
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass, field
 from enum import Enum
 
 
@@ -21,6 +22,7 @@ class ReplicationState(Enum):
     """The next entry was compacted. The peer gets a snapshot, and only heartbeats until it has it."""
 
 
+@dataclass(slots=True, eq=False)
 class Progress:
     """
     One peer of a leader. Paper, Figure 2: matchIndex and nextIndex.
@@ -29,59 +31,38 @@ class Progress:
     to send, and always greater than `match_index`.
     """
 
-    __slots__ = (
-        "_in_flight",
-        "apply_ns",
-        "awaited_index",
-        "confirmed_round",
-        "first_round",
-        "has_answered",
-        "in_flight_bytes",
-        "is_active",
-        "is_probing_silence",
-        "lacks_room",
-        "lost_snapshots",
-        "match_index",
-        "next_index",
-        "probe_age_ticks",
-        "silent_ticks",
-        "stalled_ticks",
-        "state",
-    )
-
-    def __init__(self, next_index: int, first_round: int = 0) -> None:
-        self.match_index = 0
-        self.next_index = next_index
-        self.state = ReplicationState.PROBE
-        self.first_round = first_round
-        """
-        The first `ReadQueue.round` that this peer was sent. Earlier answers don't count: they may be from before the
-        peer was removed, and its disk may be empty now.
-        """
-        self.confirmed_round = 0
-        """The newest round of `ReadQueue` that the peer has confirmed."""
-        self.awaited_index = 0
-        """The peer's clients wait for this entry. Tell the peer as soon as it is committed. 0: none is awaited."""
-        self.has_answered = False
-        """Whether the peer has answered in this term. If so, the term is durable there."""
-        self.is_active = False
-        """Whether the peer has answered since the leader last checked its quorum."""
-        self.lacks_room = False
-        """Whether the peer would refuse commands if it led, by its last answer."""
-        self.apply_ns = 0
-        """How long the peer's state machine needs for a command, by its last answer; 0 if unknown."""
-        self.silent_ticks = 0
-        """Ticks since the peer's last answer, or since the leadership began."""
-        self.stalled_ticks = 0
-        """Ticks since `match_index` last grew; 0 while the peer has the whole log."""
-        self.lost_snapshots = 0
-        """Failed attempts to send a snapshot since the last one that arrived."""
-        self.probe_age_ticks: int | None = None
-        """In PROBE: ticks since the unanswered request was sent; None if there is none."""
-        self.is_probing_silence = False
-        """In PROBE: the last request got no answer. Until one does, requests carry no entries."""
-        self.in_flight_bytes = 0
-        self._in_flight: deque[tuple[int, int]] = deque()
+    next_index: int
+    first_round: int = 0
+    """
+    The first `ReadQueue.round` that this peer was sent. Earlier answers don't count: they may be from before the
+    peer was removed, and its disk may be empty now.
+    """
+    match_index: int = 0
+    state: ReplicationState = ReplicationState.PROBE
+    confirmed_round: int = 0
+    """The newest round of `ReadQueue` that the peer has confirmed."""
+    awaited_index: int = 0
+    """The peer's clients wait for this entry. Tell the peer as soon as it is committed. 0: none is awaited."""
+    has_answered: bool = False
+    """Whether the peer has answered in this term. If so, the term is durable there."""
+    is_active: bool = False
+    """Whether the peer has answered since the leader last checked its quorum."""
+    lacks_room: bool = False
+    """Whether the peer would refuse commands if it led, by its last answer."""
+    apply_ns: int = 0
+    """How long the peer's state machine needs for a command, by its last answer; 0 if unknown."""
+    silent_ticks: int = 0
+    """Ticks since the peer's last answer, or since the leadership began."""
+    stalled_ticks: int = 0
+    """Ticks since `match_index` last grew; 0 while the peer has the whole log."""
+    lost_snapshots: int = 0
+    """Failed attempts to send a snapshot since the last one that arrived."""
+    probe_age_ticks: int | None = None
+    """In PROBE: ticks since the unanswered request was sent; None if there is none."""
+    is_probing_silence: bool = False
+    """In PROBE: the last request got no answer. Until one does, requests carry no entries."""
+    in_flight_bytes: int = 0
+    _in_flight: deque[tuple[int, int]] = field(default_factory=deque)
 
     def heard(self, round_: int) -> None:
         """Note an answer, which confirms `round_`."""

@@ -27,6 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from math import inf
 
+import attrs
 from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
@@ -251,16 +252,14 @@ class Inbox:
         return sorted(answers, key=lambda answer: answer.id)
 
 
+@attrs.define
 class _Stream:
     """The id of the last message of a stream, and the last answers. A closed stream takes no more messages."""
 
-    __slots__ = ("answers", "is_closed", "last_id")
-
-    def __init__(self) -> None:
-        self.last_id = 0
-        self.is_closed = False
-        # Not in the order of the ids: up to 2 * WINDOW - 2 others may come after one that the sender still lacks.
-        self.answers: deque[Proposed] = deque(maxlen=2 * WINDOW)
+    last_id: int = 0
+    is_closed: bool = False
+    # Not in the order of the ids: up to 2 * WINDOW - 2 others may come after one that the sender still lacks.
+    answers: deque[Proposed] = attrs.field(factory=lambda: deque(maxlen=2 * WINDOW))
 
 
 class Forwarder:

@@ -23,7 +23,7 @@ from txraft.core import cluster_id as ids
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.errors import ChangeRefused, OutdatedData, Stopped, StorageError
+from txraft.errors import ChangeRefused, OutdatedData, Refusal, StorageError
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
@@ -136,20 +136,16 @@ class Belonging:
             )
 
     @property
-    def identity(self) -> Identity:
-        return self._server.identity
-
-    @property
     def _has_bootstrapped_alone(self) -> bool:
         """Whether entry 1 named only this data directory. A restored or recovered cluster has another id."""
-        return self.identity.cluster_id == first_membership([self.identity]).cluster_id
+        return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
 
     def note(self) -> None:
         """Tell the transport and the disk when the cluster's id has become known. Call this before each write."""
         raft = self._raft
-        cluster_id = known_cluster_id(self.identity, raft, self._transport)
-        if cluster_id != self.identity.cluster_id:
-            self._server.identity = attrs.evolve(self.identity, cluster_id=cluster_id, wish="")
+        cluster_id = known_cluster_id(self._server.identity, raft, self._transport)
+        if cluster_id != self._server.identity.cluster_id:
+            self._server.identity = attrs.evolve(self._server.identity, cluster_id=cluster_id, wish="")
             self._transport.join(cluster_id)
         # Entry 1 comes first: if all servers had the id and none had the entry, no server could campaign.
         if cluster_id == self._stored_id or (self._is_writing_entry_1 and raft.log.durable_index == 0):
@@ -158,7 +154,7 @@ class Belonging:
         self._stored_id = cluster_id
         self._store.join(cluster_id).addErrback(self._server.on_failure)
         if not self._is_writing_entry_1:
-            self._refuse(f"this server has just joined the cluster {cluster_id}")
+            self.end(ChangeRefused(f"this server has just joined the cluster {cluster_id}"))
         while self._requests:
             self._requests.pop(0).callback(raft.memberships.at(1))
 
@@ -170,17 +166,17 @@ class Belonging:
         if not self._server.is_waiting(raft):
             raft.expects_cluster = False
             return
-        peers = self._transport.identities()
+        us, peers = self._server.identity, self._transport.identities()
         answers = self._answers(peers)
         raft.expects_cluster = _Answer.REFUSES not in answers.values()
-        ready = [self.identity, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
+        ready = [us, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
         has_waited = self._clock.seconds() >= self._waits_until
         if len(ready) > len(answers) and (self.others or has_waited):
             self._bootstrap(ready)
         elif not self._requests:
             return
         elif obstacles := self._describe(answers, *_MAY_HAVE_DATA):
-            self._refuse(f"{obstacles}. A new cluster would be a second one; see `raftctl why`")
+            self.end(ChangeRefused(f"{obstacles}. A new cluster would be a second one; see `raftctl why`"))
         elif has_waited and CONNECTING not in map(self._transport.link_status, self.others):
             _log.warn("`raftctl bootstrap` leaves servers out: {missing}", missing=self._describe(answers))
             self._bootstrap(ready)
@@ -189,7 +185,7 @@ class Belonging:
         """Return the answers of the other listed servers, and of any server with data that has connected."""
         listed = [peers[server_id] for server_id in self.others if server_id in peers]
         # A quicker server may have written the very entry that this one is about to write.
-        ours = first_membership([self.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
+        ours = first_membership([self._server.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
         answers = {
             server_id: _Answer.HAS_DATA if ids.has_epoch(peer.cluster_id) else _Answer.OLD_RELEASE
             for server_id, peer in peers.items()
@@ -220,22 +216,18 @@ class Belonging:
 
     def bootstrap(self) -> Deferred[Membership]:
         """See `RaftNode.bootstrap`."""
-        if self.identity.cluster_id or self._raft.log.last_index:
-            return fail(ChangeRefused(f"this server already belongs to the cluster {self.identity.cluster_id}"))
+        if self._server.identity.cluster_id or self._raft.log.last_index:
+            return fail(ChangeRefused(f"this server already belongs to the cluster {self._server.identity.cluster_id}"))
         if not self._wish:
-            us = self.identity.server_id
+            us = self._server.identity.server_id
             return fail(ChangeRefused(f"`servers` in raft.conf doesn't name {us}; ask a server that it names"))
         self._requests.append(Deferred())
         return self._requests[-1]
 
-    def _refuse(self, why: str) -> None:
+    def end(self, refusal: Refusal) -> None:
+        """Fail the pending requests."""
         while self._requests:
-            self._requests.pop(0).errback(ChangeRefused(why))
-
-    def end(self, stopped: Stopped) -> None:
-        """Fail the pending requests, because this server stops."""
-        while self._requests:
-            self._requests.pop(0).errback(stopped)
+            self._requests.pop(0).errback(refusal)
 
     # -- a list of one
 
@@ -246,7 +238,7 @@ class Belonging:
         If this server has bootstrapped alone, it has probably lost that directory, and must not serve an empty state in
         its place. After a restore or a recovery, an operator has chosen this server's data.
         """
-        us = self.identity.server_id
+        us = self._server.identity.server_id
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
         if is_alone and self._server.live_raft() is not None:
             error = OutdatedData(

@@ -216,13 +216,15 @@ class RaftNode(Service):
             return succeed([])
         if {*map(type, commands)} != {bytes}:
             raise TypeError("a command is bytes")
-        sizes = list(map(len, commands))
+        return self._propose_all(commands, EntryKind.COMMAND, max(map(len, commands)), forward)
+
+    def _propose_all(self, entries: Sequence[bytes], kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
         try:
-            self.reserve(sum(sizes), max(sizes), len(sizes), forward)
+            self.reserve(sum(map(len, entries)), longest, len(entries), forward)
         except Refusal as refusal:
-            self.meters.refused += len(sizes)
+            self.meters.refused += len(entries)
             return fail(refusal)
-        return self._proposals.gather_many(commands, forward=forward)
+        return self._proposals.gather_many(entries, kind, forward)
 
     def open_session(self, forward: bool = True) -> Deferred[Session]:
         """Open a session, in which a command can be repeated safely. Fails like `propose`."""
@@ -267,12 +269,7 @@ class RaftNode(Service):
 
     def propose_session_entries(self, entries: list[bytes], longest: int, forward: bool) -> Deferred[Any]:
         """Replicate entries of the kind SESSION. See `propose_in_sessions`."""
-        try:
-            self.reserve(sum(map(len, entries)), longest, len(entries), forward)
-        except Refusal as refusal:
-            self.meters.refused += len(entries)
-            return fail(refusal)
-        outcome = self._proposals.gather_many(entries, EntryKind.SESSION, forward)
+        outcome = self._propose_all(entries, EntryKind.SESSION, longest, forward)
         if forward:
             again = partial(self._propose_again, entries)
             outcome.addErrback(repeat_if_unknown, again, self._clock, self._server.forward_deadline())

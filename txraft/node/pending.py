@@ -11,7 +11,8 @@ deadline. Times are in seconds of the node's clock.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
@@ -32,15 +33,13 @@ class OnlyHere(Deferred[Any]):
     """The Deferred of a request that fails with `NotLeader` if another server leads."""
 
 
+@dataclass(slots=True, eq=False)
 class _Many:
     """The waiter for several commands that were proposed together. `results` are those of the first ones so far."""
 
-    __slots__ = ("deferred", "missing", "results")
-
-    def __init__(self, count: int, deferred: Deferred[Any]) -> None:
-        self.missing = count
-        self.results: list[object] = []
-        self.deferred = deferred
+    missing: int
+    deferred: Deferred[Any]
+    results: list[object] = field(default_factory=list)
 
 
 _Waiter = Deferred[Any] | _Many
@@ -60,6 +59,7 @@ def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
     _deferred(waiter).errback(error)
 
 
+@dataclass(slots=True, eq=False)
 class Batch:
     """
     Proposals for another leader: commands in runs of one kind, and their waiters in the same order.
@@ -70,16 +70,13 @@ class Batch:
     :ivar began: when the first command arrived.
     """
 
-    __slots__ = ("_meters", "after_index", "began", "deadline", "runs", "size", "waiters")
-
-    def __init__(self, deadline: float, began: float = 0.0, meters: Meters | None = None) -> None:
-        self._meters = meters or Meters()
-        self.began = began
-        self.after_index = 0
-        self.deadline = deadline
-        self.size = 0
-        self.runs: list[tuple[EntryKind, list[bytes]]] = []
-        self.waiters: deque[_Waiter] = deque()
+    deadline: float
+    began: float = 0.0
+    _meters: Meters = field(default_factory=Meters)
+    after_index: int = 0
+    size: int = 0
+    runs: list[tuple[EntryKind, list[bytes]]] = field(default_factory=list)
+    waiters: deque[_Waiter] = field(default_factory=deque)
 
     @property
     def count(self) -> int:
@@ -109,6 +106,7 @@ class Batch:
             _fail(waiter, error, self._meters)
 
 
+@dataclass(slots=True, eq=False)
 class _Appended:
     """
     A batch that is in the log: the waiters for its entries, in the log's order.
@@ -117,17 +115,12 @@ class _Appended:
     another server has appended them.
     """
 
-    __slots__ = ("_began", "_meters", "deadline", "next_index", "term", "waiters")
-
-    def __init__(
-        self, first_index: int, term: int, waiters: deque[_Waiter], began: float, meters: Meters, deadline: float = inf
-    ) -> None:
-        self._began = began
-        self._meters = meters
-        self.next_index = first_index
-        self.term = term
-        self.waiters = waiters
-        self.deadline = deadline
+    next_index: int
+    term: int
+    waiters: deque[_Waiter]
+    _began: float
+    _meters: Meters
+    deadline: float = inf
 
     def answer(self, run: EntryRun, results: Sequence[object]) -> None:
         """
@@ -387,15 +380,13 @@ class _Read:
             self.deferred.callback(answers[0])
 
 
+@dataclass(slots=True, eq=False)
 class _ReadBatch:
     """The reads of one turn. `deadline` counts while this server doesn't lead."""
 
-    __slots__ = ("began", "deadline", "reads")
-
-    def __init__(self, reads: Iterable[_Read], deadline: float, began: float = 0.0) -> None:
-        self.began = began
-        self.reads = deque(reads)
-        self.deadline = deadline
+    reads: deque[_Read]
+    deadline: float = 0.0
+    began: float = 0.0
 
 
 class Reads:
@@ -442,7 +433,7 @@ class Reads:
         if not self._new:
             return None
         self.last_id += 1
-        self._asked[self.last_id], self._new = _ReadBatch(self._new, deadline, self._meters.seconds()), []
+        self._asked[self.last_id], self._new = _ReadBatch(deque(self._new), deadline, self._meters.seconds()), []
         return self.last_id
 
     @property
@@ -462,7 +453,7 @@ class Reads:
         refused = [read for read in self._new if isinstance(read.deferred, OnlyHere)]
         if refused:
             self._new = [read for read in self._new if read not in refused]
-            self._refuse(_ReadBatch(refused, 0.0), error)
+            self._refuse(_ReadBatch(deque(refused)), error)
 
     def refuse_asked(self, error: Exception) -> None:
         """Fail the reads that aren't confirmed."""
@@ -477,7 +468,7 @@ class Reads:
         """
         batches = [*self._asked.values(), *(batch for index, batch in self._confirmed if index > kept_index)]
         for batch in batches:
-            refused = _ReadBatch((read for read in batch.reads if isinstance(read.deferred, OnlyHere)), 0.0)
+            refused = _ReadBatch(deque(read for read in batch.reads if isinstance(read.deferred, OnlyHere)))
             for read in refused.reads:
                 batch.reads.remove(read)
             self._refuse(refused, error)
@@ -492,7 +483,7 @@ class Reads:
 
     def refuse_all(self, error: Exception) -> None:
         """Fail every read."""
-        batches = [_ReadBatch(self._new, 0.0), *self._asked.values(), *(batch for _, batch in self._confirmed)]
+        batches = [_ReadBatch(deque(self._new)), *self._asked.values(), *(batch for _, batch in self._confirmed)]
         self._new, self._asked = [], {}
         self._confirmed.clear()
         for batch in batches:

@@ -88,7 +88,7 @@ class Rebuilder:
             aside = await archive.set_aside(name, offer.meta.last_index)
             # After a start, the state is still that of the old snapshots.
             if raft.is_restored and raft.applied_index:
-                settings, describe = self._server.settings.for_taking(), self._keeper.describe
+                settings, describe = self._server.settings, self._keeper.describe
                 self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
                 await self._taker.take().addBoth(self._released)
         except StorageError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import attrs
 
 from txraft.core.raft import RaftSettings
-from txraft.node.snapshot_taking import TakingSettings
 
 TICKS_PER_HEARTBEAT = 8
 
@@ -81,11 +80,6 @@ class NodeSettings:
             max_held_bytes=self.snapshot_hold_bytes,
         )
 
-    def for_taking(self) -> TakingSettings:
-        """Return the settings that say when and how to take a snapshot."""
-        return TakingSettings(
-            snapshot_log_bytes=self.snapshot_log_bytes,
-            snapshot_ratio=self.snapshot_ratio,
-            snapshot_log_limit=self.snapshot_log_limit,
-            snapshot_slice_ms=self.snapshot_slice_ms,
-        )
+    def for_taking(self) -> NodeSettings:
+        """Return these settings. Earlier releases had a class of its own for those of snapshots."""
+        return self

@@ -22,6 +22,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
+from txraft.node.settings import NodeSettings
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 
@@ -41,16 +42,6 @@ REPAIR_SHARE = 64
 If the machine refuses a snapshot, only a command can repair its state. So after each refusal, the log may grow beyond
 its limit by `snapshot_log_bytes` divided by this.
 """
-
-
-@attrs.frozen(kw_only=True)
-class TakingSettings:
-    """The keys of raft.conf that say when and how to take a snapshot. Sizes are in bytes, times in ms."""
-
-    snapshot_log_bytes: int = 64 << 20
-    snapshot_ratio: int = 1
-    snapshot_log_limit: int = 4
-    snapshot_slice_ms: int = 5
 
 
 @attrs.frozen
@@ -90,7 +81,7 @@ class SnapshotTaker:
         describe: Callable[[], SnapshotMeta],
         clock: IReactorTime,
         forker: IForker | None,
-        settings: TakingSettings,
+        settings: NodeSettings,
     ) -> None:
         """
         :param describe: returns the index, term and membership of the state as it is now.

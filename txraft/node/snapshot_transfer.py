@@ -83,26 +83,24 @@ class _Outgoing:
     is_over: bool = False
 
 
+@attrs.define(eq=False)
 class SnapshotSender:
     """
     Sends the newest snapshot to the servers that need it, one at a time to each. The end of the leadership ends it.
 
     :ivar sent_count: how many snapshots have arrived at other servers.
+    :ivar _renew: called to take a new snapshot when the newest turns out to be damaged.
     """
 
-    def __init__(
-        self, store: ISnapshotStore, transport: ITransport, clock: IReactorTime, renew: Callable[[], object]
-    ) -> None:
-        """:param renew: called to take a new snapshot when the newest turns out to be damaged."""
-        self.sent_count = 0
-        self._renew = renew
-        self._checked: tuple[Leader, Snapshot] | None = None
-        self._store = store
-        self._transport = transport
-        self._clock = clock
-        self._outgoing: dict[str, _Outgoing] = {}
-        self._failing: dict[str, float] = {}
-        """By server id: when a failed transfer was last logged, in seconds of the clock."""
+    _store: ISnapshotStore
+    _transport: ITransport
+    _clock: IReactorTime
+    _renew: Callable[[], object]
+    sent_count: int = 0
+    _checked: tuple[Leader, Snapshot] | None = None
+    _outgoing: dict[str, _Outgoing] = attrs.field(factory=dict)
+    _failing: dict[str, float] = attrs.field(factory=dict)
+    """By server id: when a failed transfer was last logged, in seconds of the clock."""
 
     def carry_out(self, leader: Leader | None, wanted: tuple[str, ...]) -> None:
         """
@@ -242,9 +240,8 @@ class SnapshotSender:
 
 # -- receiving
 
-Install = Callable[[Snapshot, Restore | None], None]
 
-
+@attrs.define(eq=False)
 class SnapshotReceiver:
     """
     Receives snapshots from a leader, one at a time.
@@ -253,36 +250,23 @@ class SnapshotReceiver:
     :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
     :ivar is_wanted: whether to receive a snapshot although this server has its entries. See `txraft.node.rebuilding`.
     :ivar before_receiving: fires when a snapshot may be written to the disk.
+    :ivar _install: called with a durable snapshot, and with the function that makes it the state. That function is None
+        if this server has all entries of the snapshot.
     """
 
-    def __init__(
-        self,
-        store: ISnapshotStore,
-        state: State,
-        clock: IReactorTime,
-        live_raft: Callable[[], Raft | None],
-        install: Install,
-        fail_with: Callable[[Exception], None] = lambda error: None,
-    ) -> None:
-        """
-        :param live_raft: see `RaftNode.live_raft`.
-        :param install: called with a durable snapshot, and with the function that makes it the state. That function is
-            None if this server has all entries of the snapshot.
-        :param fail_with: see `RaftNode.fail_with`.
-        """
-        self.received_count = 0
-        self.is_wanted: Callable[[Snapshot], bool] = lambda offer: False
-        self.before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
-        self.failure = ""
-        self._store = store
-        self._state = state
-        self._clock = clock
-        self._live_raft = live_raft
-        self._install = install
-        self._fail_with = fail_with
-        self._incoming: Incoming | None = None
-        self._said_at = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
-        self._restoring = DeferredLock()
+    _store: ISnapshotStore
+    _state: State
+    _clock: IReactorTime
+    _live_raft: Callable[[], Raft | None]
+    _install: Callable[[Snapshot, Restore | None], None]
+    _fail_with: Callable[[Exception], None] = lambda error: None
+    received_count: int = 0
+    failure: str = ""
+    is_wanted: Callable[[Snapshot], bool] = lambda offer: False
+    before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
+    _incoming: Incoming | None = None
+    _said_at: float = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
+    _restoring: DeferredLock = attrs.field(factory=DeferredLock)
 
     def accept(self, sender: str, offer: Snapshot) -> Deferred[Any]:
         """
@@ -400,16 +384,16 @@ class SnapshotReceiver:
 
 
 @implementer(IPartialSnapshot)
+@attrs.define(eq=False)
 class Incoming:
     """A snapshot that is being received from `sender`. Another one that begins closes it."""
 
-    def __init__(self, receiver: SnapshotReceiver, sender: str, offer: Snapshot, partial: Any, began: float) -> None:
-        self._receiver = receiver
-        self._sender = sender
-        self._offer = offer
-        self._partial = partial
-        self._began = began
-        self._is_open = True
+    _receiver: SnapshotReceiver
+    _sender: str
+    _offer: Snapshot
+    _partial: Any
+    _began: float
+    _is_open: bool = True
 
     @property
     def offset(self) -> int:

@@ -117,7 +117,7 @@ class SnapshotKeeper:
         store, clock = self._store, server.clock
         self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
         self.receiver = SnapshotReceiver(store, state, clock, server.live_raft, self._install, server.fail_with)
-        self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings.for_taking())
+        self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()
         self._restore_stall_s: float | None = None

@@ -21,7 +21,7 @@ from txraft.interfaces import (
     IVersionedMachine,
     SnapshotWay,
 )
-from txraft.node.snapshot_taking import TakingSettings
+from txraft.node.settings import NodeSettings
 from txraft.seams import Snapshot
 from txraft.testing.checks.history_truth import Histories
 from txraft.testing.checks.invariants import broken, require
@@ -29,7 +29,7 @@ from txraft.testing.checks.invariants import broken, require
 if TYPE_CHECKING:
     from txraft.testing.world.server import Server
 
-SLICE_S = TakingSettings().snapshot_slice_ms / 1000
+SLICE_S = NodeSettings(server_id="").snapshot_slice_ms / 1000
 
 Position = tuple[int, int]
 """
