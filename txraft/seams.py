@@ -167,6 +167,13 @@ class ILogStore(Interface):
         the store can still be used. Repeat the write when `full` is empty.
         """
 
+    def wait() -> None:
+        """
+        Block for a moment if the pending write is about to end, and fire its Deferred. This may also do nothing.
+
+        On a quick disk, that costs less than another turn of the reactor. Call it only if nothing else is to be done.
+        """
+
     def find_room() -> None:
         """Check soon whether a full disk has room again. Then `full` becomes empty."""
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
-from queue import SimpleQueue
+import time
+from queue import Empty, SimpleQueue
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from txraft.storage import writer
 from txraft.storage.writer import IWriter, WriterThread
 from txraft.testing.world.writer import FakeWriter
 
@@ -58,9 +60,9 @@ class WriterThreadTests(SynchronousTestCase):
     def test_no_thread_exists_before_the_first_job(self):
         """The process may fork before the first job."""
         before = threading.active_count()
-        writer = WriterThread(self.reactor)
+        other = WriterThread(self.reactor)
         self.assertEqual(threading.active_count(), before)
-        self.assertTrue(writer.stop().called)
+        self.assertTrue(other.stop().called)
 
     def test_jobs_run_in_order_one_at_a_time(self):
         """D16."""
@@ -101,13 +103,112 @@ class WriterThreadTests(SynchronousTestCase):
         self.assertEqual(threading.active_count(), before)
 
 
+class WaitTests(SynchronousTestCase):
+    """A test that took `DEADLINE_S` would have blocked where it must not. The result would then be there."""
+
+    def start(self, max_wait_s):
+        self.reactor = CallsFromThreads()
+        self.writer = WriterThread(self.reactor, max_wait_s=max_wait_s)
+        self.disk = threading.Event()
+        self.addCleanup(lambda: self.reactor.run_until(self.writer.stop()))
+        self.addCleanup(self.disk.set)
+        self.reactor.run_until(self.writer.run(int))
+
+    def when_waited_for(self, job, *args):
+        while not self.writer._is_waiting:
+            time.sleep(0.001)
+        return job(*args)
+
+    def test_a_quick_job_is_reported_within_the_call_and_wakes_no_reactor(self):
+        self.start(DEADLINE_S)
+        for _ in range(20):
+            done = self.writer.run(self.when_waited_for, divmod, 7, 3)
+            self.writer.wait()
+            self.assertEqual(self.successResultOf(done), (2, 1))
+        # The thread may lose the processor just when it has handed over a result.
+        self.assertLess(self.reactor.count, 10)
+
+    def test_so_is_a_failure(self):
+        self.start(DEADLINE_S)
+        done = self.writer.run(divmod, 1, 0)
+        self.writer.wait()
+        self.failureResultOf(done, ZeroDivisionError)
+
+    def test_a_hanging_disk_is_waited_for_once_and_reported_later(self):
+        self.start(DEADLINE_S)
+        self.writer._max_wait_s = 0.001
+        done = self.writer.run(self.disk.wait, DEADLINE_S / 2)
+        self.writer.wait()
+        self.writer._max_wait_s = DEADLINE_S
+        self.writer.wait()
+        self.assertNoResult(done)
+        self.disk.set()
+        self.assertTrue(self.successResultOf(self.reactor.run_until(done)))
+
+    def test_after_a_slow_job_nobody_waits_until_one_was_quick_again(self):
+        now = [0]
+        self.patch(writer, "monotonic", lambda: now[-1])
+        self.start(DEADLINE_S)
+        self.reactor.run_until(self.writer.run(now.append, DEADLINE_S))
+        quick = self.writer.run(self.disk.wait, DEADLINE_S / 2)
+        self.writer.wait()
+        self.assertNoResult(quick)
+        self.disk.set()
+        self.reactor.run_until(quick)
+        done = self.writer.run(int)
+        self.writer.wait()
+        self.successResultOf(done)
+
+    def test_nobody_waits_behind_another_job(self):
+        self.start(DEADLINE_S)
+        jobs = [self.writer.run(self.disk.wait, DEADLINE_S / 2), self.writer.run(int)]
+        self.writer.wait()
+        self.assertEqual([job.called for job in jobs], [False, False])
+
+    def test_by_default_nobody_waits(self):
+        self.start(0.0)
+        done = self.writer.run(int)
+        report, _ = self.reactor.calls.get(timeout=DEADLINE_S)
+        self.writer.wait()
+        self.assertNoResult(done)
+        report()
+
+    def test_a_result_that_arrives_as_the_wait_ends_is_not_lost(self):
+        self.start(DEADLINE_S)
+        results = self.writer._results
+
+        class TooLate:
+            put, empty = results.put, results.empty
+
+            def get(self, timeout=None):
+                if timeout is None:
+                    return results.get()
+                is_handed_over.wait(timeout)
+                raise Empty
+
+        is_handed_over, self.writer._results = threading.Event(), TooLate()
+        done = self.writer.run(self.when_waited_for, int, afterwards=is_handed_over.set)
+        self.writer.wait()
+        self.assertEqual((self.successResultOf(done), self.reactor.count), (0, 1))
+
+
 class FakeWriterTests(SynchronousTestCase):
+    def test_only_a_quick_job_is_waited_for(self):
+        for seconds, is_done in ((0.0005, True), (0.002, False)):
+            clock, order = Clock(), []
+            fake = FakeWriter(clock, lambda seconds=seconds: seconds)
+            done = fake.run(order.append, "a")
+            fake.wait()
+            self.assertEqual(done.called, is_done)
+            clock.pump([1, 1])
+            self.assertEqual((done.called, order), (True, ["a"]))
+
     def test_a_job_touches_the_disk_at_half_time_and_is_reported_at_the_end(self):
         clock = Clock()
-        writer = FakeWriter(clock, lambda: 1.0)
+        other = FakeWriter(clock, lambda: 1.0)
         order = []
-        done = writer.run(order.append, "a", afterwards=lambda: order.append("afterwards"))
-        second = writer.run(order.append, "b")
+        done = other.run(order.append, "a", afterwards=lambda: order.append("afterwards"))
+        second = other.run(order.append, "b")
         clock.advance(0.5)
         self.assertEqual(order, ["a"])
         self.assertNoResult(done)
@@ -129,11 +230,11 @@ class FakeWriterTests(SynchronousTestCase):
     def test_after_a_crash_nothing_more_happens(self):
         for seconds in (0.2, 0.7):
             clock = Clock()
-            writer = FakeWriter(clock, lambda: 1.0)
+            other = FakeWriter(clock, lambda: 1.0)
             order = []
-            done = [writer.run(order.append, number) for number in range(3)]
+            done = [other.run(order.append, number) for number in range(3)]
             clock.advance(seconds)
-            writer.crash()
+            other.crash()
             clock.pump([1.0] * 5)
             self.assertEqual(order, [0][: seconds > 0.5])
             for each in done:

@@ -52,6 +52,9 @@ class LogStoreDefaults:
 
     full = ""
 
+    def wait(self) -> None:
+        pass
+
     def find_room(self) -> None:
         pass
 

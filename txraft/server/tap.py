@@ -67,7 +67,7 @@ from txraft.server.service import (
 )
 from txraft.server.signals import Reload, handle_signals, open_log
 from txraft.server.supervision import remove_stale_pid_file
-from txraft.storage.writer import WriterThread
+from txraft.storage.writer import MAX_WAIT_S, WriterThread
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.port import client_service
 
@@ -208,7 +208,7 @@ def check(plan: Plan) -> list[str]:
 
 def _make_or_exit(plan: Plan, reactor: Any) -> Server:
     try:
-        return make_server(plan, reactor)
+        return make_server(plan, reactor, MAX_WAIT_S)
     except CannotStart as error:
         raise SystemExit(str(error)) from None
 
@@ -249,9 +249,9 @@ class Server:
     effects: Mapping[str, Callable[[Config], None]] = attrs.Factory(dict)
 
 
-def make_server(plan: Plan, reactor: Any) -> Server:
+def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     """
-    Return the server that `plan` describes.
+    Return the server that `plan` describes. It may block the reactor for `max_wait_s` for each write to its disk.
 
     :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
     """
@@ -268,7 +268,7 @@ def make_server(plan: Plan, reactor: Any) -> Server:
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
         rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
         transport = make_transport(config, rpc_port, reactor, tls)
-        node = make_node(config, machine, transport, reactor, id_of(plugin))
+        node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s)
         front_end, front_end_key = make_front_end(plugin, node, machine, config, reactor, plain)
         operations = make_operations(plan, node, transport, tls, warnings)
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
@@ -544,10 +544,18 @@ def make_transport(config: Config, rpc_port: ReservedPort, reactor: Any, tls: Tl
 
 
 def make_node(
-    config: Config, machine: IStateMachine, transport: PeerTransport, reactor: Any, machine_id: str
+    config: Config,
+    machine: IStateMachine,
+    transport: PeerTransport,
+    reactor: Any,
+    machine_id: str,
+    max_wait_s: float = 0.0,
 ) -> RaftNode:
     """Return the node, not started yet."""
-    log_writer, snapshot_writer = WriterThread(reactor), WriterThread(reactor, "txraft-snapshots")
+    log_writer, snapshot_writer = (
+        WriterThread(reactor, max_wait_s=max_wait_s),
+        WriterThread(reactor, "txraft-snapshots"),
+    )
     node = RaftNode(
         settings=node_settings(config),
         log_store=make_store(config, log_writer, snapshot_writer, machine_id),

@@ -8,7 +8,7 @@ import errno
 import fcntl
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -145,7 +145,11 @@ def as_storage_error(path: str, call: str, *expected: type[OSError]) -> Iterator
     except expected:
         raise
     except OSError as error:
-        raise storage_error(path, call, error.errno or 0, error.strerror or str(error)) from error
+        raise _failed(path, call, error) from error
+
+
+def _failed(path: str, call: str, error: OSError) -> StorageError:
+    return storage_error(path, call, error.errno or 0, error.strerror or str(error))
 
 
 def sync(descriptor: int, is_data_only: bool = False) -> None:
@@ -251,15 +255,21 @@ class FileSystem:
                 length -= len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
+    # Each write calls the next two. `as_storage_error` would cost it four more calls each.
+
     def pwrite(self, handle: OpenFile, offset: int, data: bytes) -> None:
-        with as_storage_error(handle.path, "pwrite"):
+        try:
             written = os.pwrite(handle.descriptor, data, offset)
             while written < len(data):
                 written += os.pwrite(handle.descriptor, memoryview(data)[written:], offset + written)
+        except OSError as error:
+            raise _failed(handle.path, "pwrite", error) from error
 
     def fdatasync(self, handle: OpenFile) -> None:
-        with as_storage_error(handle.path, "fdatasync"):
+        try:
             sync(handle.descriptor, is_data_only=True)
+        except OSError as error:
+            raise _failed(handle.path, "fdatasync", error) from error
 
     def fsync(self, handle: OpenFile) -> None:
         with as_storage_error(handle.path, "fsync"):
@@ -313,26 +323,22 @@ class Syncs:
     def data(self, handle: Any) -> None:
         """Make a file's bytes durable."""
         if self.enabled:
-            with self._counted():
-                self.files.fdatasync(handle)
+            self._count(self.files.fdatasync, handle)
 
     def file(self, handle: Any) -> None:
         """Make a new file durable, but not its name."""
         if self.enabled:
-            with self._counted():
-                self.files.fsync(handle)
+            self._count(self.files.fsync, handle)
 
     def directory_of(self, path: str) -> None:
         """Make the directory of `path` durable, after a file was created, renamed or removed there."""
         if self.enabled:
-            with self._counted():
-                self.files.fsync_directory(directory_of(path))
+            self._count(self.files.fsync_directory, directory_of(path))
 
-    @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _count(self, call: Callable[[Any], None], what: Any) -> None:
         self.count += 1
         began = time.monotonic()
-        yield
+        call(what)
         self.times.add(time.monotonic() - began)
 
 

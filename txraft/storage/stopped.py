@@ -45,12 +45,8 @@ class ReadOnlyFiles(FileSystem):
     _if_locked = "stop that server first, or ask it for its log: GET /v1/log on its admin port"
 
     def open(self, path: str) -> OpenFile:
-        with as_storage_error(path, "open"):
-            try:
-                return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
-            except FileNotFoundError as error:
-                missing = error
-        raise missing
+        with as_storage_error(path, "open", FileNotFoundError):
+            return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
 
     def lock(self, path: str) -> OpenFile:
         with as_storage_error(path, "lock"):

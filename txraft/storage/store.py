@@ -230,11 +230,34 @@ class LogStore:
     def write(self, hard_state: HardState | None, runs: Sequence[EntryRun], commit_index: int = 0) -> Deferred[None]:
         """See `ILogStore`."""
         assert self._write_started is None, "a write is outstanding"
+        if self._wal is None:
+            return fail(self._not_open())
         for run in runs:
             codec.encode_run(run)
-        if hard_state is not None:
-            self._hard_state = hard_state
-        return self._run(self._identity if hard_state is not None else None, runs, commit_index)
+        identity, self._hard_state = self._identity, hard_state or self._hard_state
+
+        def persist(wal: WriteAheadLog) -> None:
+            """Write the state first: the log must never have an entry of a term that the state file doesn't know."""
+            if hard_state is not None:
+                self._state_file.write(identity, hard_state)
+            if runs:
+                wal.append(runs, commit_index)
+
+        self._write_started = self._monotonic()
+        done = self._writer.run(self._attempt, persist, True, afterwards=self._prepare)
+        return done.addBoth(self._written, runs)
+
+    def _written(self, result: Failure | None, runs: Sequence[EntryRun]) -> Failure | None:
+        self._write_started = None
+        # This saves half of the log's memory. Peers that keep up have got these bytes before the disk.
+        for run in runs:
+            run.encoded = None
+        return result
+
+    def wait(self) -> None:
+        """See `ILogStore`."""
+        if self._write_started is not None:
+            self._writer.wait()
 
     @inlineCallbacks
     def compact(self, first_index: int) -> Generator[Deferred[Any], Any, None]:
@@ -290,22 +313,6 @@ class LogStore:
     def bar(self, reason: str) -> Deferred[None]:
         """See `ILogStore`."""
         return self._writer.run(set_bar, self._files, self._syncs, self._data_dir, reason)
-
-    def _run(self, identity: Identity | None, runs: Sequence[EntryRun], commit_index: int) -> Deferred[None]:
-        if self._wal is None:
-            return fail(self._not_open())
-        self._write_started = self._monotonic()
-        hard_state = self._hard_state
-
-        def persist(wal: WriteAheadLog) -> None:
-            """Write the state first: the log must never have an entry of a term that the state file doesn't know."""
-            if identity is not None:
-                self._state_file.write(identity, hard_state)
-            if runs:
-                wal.append(runs, commit_index)
-
-        done = self._writer.run(self._attempt, persist, True, afterwards=self._prepare)
-        return done.addBoth(self._written)
 
     def _attempt(self, job: Callable[[WriteAheadLog], _Result], may_lack_space: bool = False) -> _Result:
         """
@@ -399,10 +406,6 @@ class LogStore:
         if isinstance(error, StorageError):
             return error
         return StorageError(f"{self._log_file}: {type(error).__name__}: {error}")
-
-    def _written(self, result: Failure | None) -> Failure | None:
-        self._write_started = None
-        return result
 
     # -- status and end
 

@@ -1,10 +1,11 @@
-"""The thread that writes to disk, so that the reactor never waits for it."""
+"""The thread that writes to disk, so that a slow or hanging disk never stops the reactor."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from threading import Thread
+from time import monotonic
 from typing import Any
 
 from twisted.internet.defer import Deferred, execute, succeed
@@ -12,7 +13,11 @@ from twisted.internet.interfaces import IReactorFromThreads
 from twisted.python.failure import Failure
 from zope.interface import Interface, implementer
 
-_Job = Callable[[], None]
+MAX_WAIT_S = 0.001
+"""`IWriter.wait` blocks for at most this long. On a slower disk, waiting would save little of a write's time."""
+
+_Job = tuple[Callable[..., Any], tuple[Any, ...], Callable[[], None] | None, Deferred[Any], float]
+"""The function, its arguments, `afterwards`, the Deferred of the result, and when `run` was called."""
 
 
 class IWriter(Interface):
@@ -25,6 +30,13 @@ class IWriter(Interface):
         :param afterwards: called after the job's result was reported, and before the next job. Not called if the job
             failed. It must not raise.
         :return: a Deferred that fires with the job's result, or fails with its exception.
+        """
+
+    def wait() -> None:
+        """
+        If exactly one job is pending and should be done within `MAX_WAIT_S`, block until then, and fire its Deferred.
+
+        This is only a shortcut: it may always return at once.
         """
 
     def stop() -> Deferred[None]:
@@ -42,6 +54,9 @@ class InlineWriter:
             done.addCallback(lambda result: (afterwards(), result)[1])
         return done
 
+    def wait(self) -> None:
+        """See `IWriter`."""
+
     def stop(self) -> Deferred[None]:
         """See `IWriter`."""
         return succeed(None)
@@ -54,38 +69,72 @@ class WriterThread:
 
     The thread starts with the first job, so the process may fork before that. The reactor's thread pool wouldn't do: a
     DNS lookup there could delay a write, and its jobs run in any order.
+
+    :param max_wait_s: how long `wait` may block. Leave it 0 if the reactor also serves somebody else's program.
     """
 
-    def __init__(self, reactor: IReactorFromThreads, name: str = "txraft-writer") -> None:
+    def __init__(self, reactor: IReactorFromThreads, name: str = "txraft-writer", max_wait_s: float = 0.0) -> None:
         self._reactor = reactor
         self._name = name
+        self._max_wait_s = max_wait_s
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._results: SimpleQueue[tuple[Deferred[Any], Any]] = SimpleQueue()
         self._thread: Thread | None = None
+        self._pending = 0
+        self._is_waiting = False
+        self._was_quick = False  # Whether the last job was done within `max_wait_s`. The thread sets it.
 
     def run(self, job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
         """See `IWriter`."""
         done: Deferred[Any] = Deferred()
-
-        def carry_out() -> None:
-            try:
-                result = job(*args)
-            except Exception:
-                self._reactor.callFromThread(done.errback, Failure())
-                return
-            self._reactor.callFromThread(done.callback, result)
-            if afterwards is not None:
-                afterwards()
-
-        self._jobs.put(carry_out)
+        self._pending += 1
+        self._jobs.put((job, args, afterwards, done, monotonic()))
         if self._thread is None:
             # A daemon thread: a disk that never answers must not keep the process alive.
             self._thread = Thread(target=self._work, name=self._name, daemon=True)
             self._thread.start()
         return done
 
+    def wait(self) -> None:
+        """See `IWriter`. This saves waking the reactor, and the two threads don't compete for the interpreter."""
+        if self._pending != 1 or not self._was_quick:
+            return
+        # The thread sets `_was_quick` again when the job is done. So a job that hangs is waited for only once.
+        self._was_quick, self._is_waiting = False, True
+        try:
+            done, result = self._results.get(timeout=self._max_wait_s)
+        except Empty:
+            self._is_waiting = False
+            # A result that has arrived just now hasn't woken the reactor.
+            self._report()
+        else:
+            self._was_quick, self._is_waiting = True, False
+            self._pending -= 1
+            done.callback(result)
+
+    def _report(self) -> None:
+        """Fire the Deferred of the oldest result, unless `wait` has done so."""
+        if not self._results.empty():
+            done, result = self._results.get()
+            self._pending -= 1
+            done.callback(result)  # A Failure calls the errbacks.
+
     def _work(self) -> None:
-        while (carry_out := self._jobs.get()) is not None:
-            carry_out()
+        while (taken := self._jobs.get()) is not None:
+            job, args, afterwards, done, began = taken
+            try:
+                result = job(*args)
+            except Exception:
+                result, afterwards = Failure(), None
+            self._was_quick = monotonic() - began < self._max_wait_s
+            self._results.put((done, result))
+            # Look only after the `put`. Otherwise, `wait` could give up between the two, and nobody would report.
+            if not self._is_waiting:
+                self._reactor.callFromThread(self._report)
+            if afterwards is not None:
+                afterwards()
+            # Don't keep a large chunk in memory until the next job.
+            del taken, job, args, done, result
 
     def stop(self) -> Deferred[None]:
         """See `IWriter`."""

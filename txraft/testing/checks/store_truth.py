@@ -82,6 +82,9 @@ class TrueStore:
         full: str = self._store.full
         return full
 
+    def wait(self) -> None:
+        self._store.wait()
+
     def find_room(self) -> None:
         self._store.find_room()
 

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.errors import NoSpace
-from txraft.storage.writer import IWriter
+from txraft.storage.writer import MAX_WAIT_S, IWriter
 
 
 @attrs.define
@@ -38,6 +38,7 @@ class FakeWriter:
         self._jobs: deque[_Job] = deque()
         self._call: IDelayedCall | None = None
         self._job_seconds = 0.0
+        self._is_untouched = False  # Whether the current job has yet to run.
         self.has_failed = False
         """Whether a job has failed, and not only for lack of space."""
 
@@ -54,17 +55,28 @@ class FakeWriter:
             self._begin()
         return done
 
+    def wait(self) -> None:
+        """See `IWriter`. No simulated time passes. A job that takes no time at all is left to the clock."""
+        if len(self._jobs) == 1 and 0 < self._job_seconds < MAX_WAIT_S and self._is_untouched:
+            assert self._call is not None
+            self._call.cancel()
+            self._report(self._result())
+
     def _begin(self) -> None:
         half = self._seconds() / 2
         self._job_seconds = 2 * half
+        self._is_untouched = True
         self._call = self._clock.callLater(half, self._carry_out, half)
 
-    def _carry_out(self, half: float) -> None:
+    def _result(self) -> Any:
+        self._is_untouched = False
         try:
-            result = self._jobs[0].call()
+            return self._jobs[0].call()
         except Exception:
-            result = Failure()
-        self._call = self._clock.callLater(half, self._report, result)
+            return Failure()
+
+    def _carry_out(self, half: float) -> None:
+        self._call = self._clock.callLater(half, self._report, self._result())
 
     def _report(self, result: Any) -> None:
         job = self._jobs[0]
