@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.support.parts import seconds, spend, state_of
+from tests.support.lone_parts import seconds, spend, state_of
 from txraft.parts import Claimed, Failed, Jobs, QueueFull, QueueInfo, Totals
 
 

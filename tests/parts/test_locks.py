@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.support.parts import seconds, spend, state_of
+from tests.support.lone_parts import seconds, spend, state_of
 from txraft.parts import Holder, LockInfo, LockLost, Locks
 
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.parts import state_of
+from tests.support.lone_parts import state_of
 from txraft.parts import Locks
 
 HOUR = timedelta(hours=1)

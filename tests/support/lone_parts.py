@@ -1,4 +1,4 @@
-"""For tests of `txraft.parts`."""
+"""For tests of a part that stands alone, without a cluster."""
 
 from __future__ import annotations
 
