@@ -34,9 +34,11 @@ RULES = {
     "node": "__version__ compat core errors interfaces seams sessions util",
     "node.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
-    "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.narrowing",
+    "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
+    "typed.machine typed.narrowing typed.parts",
     "typed": "core.levels errors interfaces",
     "typed.port": "client.wire core.levels errors interfaces net.addresses net.tcp node sessions typed.versions",
+    "parts": "Machine before_sending command helper on_leader query client.Remote errors",
     "kv": "compat.moved config.values errors interfaces net.addresses net.tcp node sessions.users",
     "kv.store": "errors interfaces sessions.users",
     "config": "core.machine_id errors interfaces kv.options net.addresses typed util",

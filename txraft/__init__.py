@@ -8,15 +8,28 @@ from txraft.compat.moved import Finder
 
 if TYPE_CHECKING:
     from txraft.server.embedding import RaftService, serve
-    from txraft.typed.machine import Machine, command, query
+    from txraft.typed.machine import Machine, before_sending, command, helper, on_leader, query
 
 __version__ = "0.3.0"
-__all__ = ["Machine", "RaftService", "__version__", "command", "query", "serve"]
+__all__ = [
+    "Machine",
+    "RaftService",
+    "__version__",
+    "before_sending",
+    "command",
+    "helper",
+    "on_leader",
+    "query",
+    "serve",
+]
 
 _MODULES = {
     "Machine": "txraft.typed.machine",
     "RaftService": "txraft.server.embedding",
+    "before_sending": "txraft.typed.machine",
     "command": "txraft.typed.machine",
+    "helper": "txraft.typed.machine",
+    "on_leader": "txraft.typed.machine",
     "query": "txraft.typed.machine",
     "serve": "txraft.server.embedding",
 }

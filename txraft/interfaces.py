@@ -294,6 +294,30 @@ class ILeveledMachine(IVersionedMachine):
         """
 
 
+class IMachineWithParts(IVersionedMachine):
+    """
+    A versioned machine whose parts have versions of their own. Its `upgrade` puts all of them in force.
+
+    Its plugin's `version` lists them after its own, sorted by name: `2,locks=1,mails=3`. Without parts, it is a number.
+    """
+
+    parts_in_force = Attribute("The version of each part that all replicas follow, by the part's name.")
+
+
+class IProposingMachine(Interface):
+    """Provide this beside `IStateMachine` to compute something on the leader alone, and to put it into the log."""
+
+    def next_command(elapsed_ms: int) -> bytes | None:
+        """
+        Return a command for `apply` that the leader should append now, or None. Don't change the replicated state.
+
+        The leader asks at every tick, once it has applied the entries of earlier leaders. So be quick, and limit the
+        rate yourself. The command may get lost, and other commands may come before it.
+
+        :param elapsed_ms: the leader's elapsed time now, see `ITimedStateMachine`.
+        """
+
+
 class ITextPlugin(Interface):
     """
     Lets operators type commands for the plugin's machine. Implement it in addition to `IStateMachinePlugin`.

@@ -83,7 +83,7 @@ def test_an_exception_in_wake_is_logged_and_the_server_goes_on():
 
 class BrokenTime(Locks):
     def wake_at(self) -> timedelta | None:
-        return self.now if self.ends else None  # type: ignore[return-value]
+        return self.now.replace(tzinfo=None) if self.ends else None  # type: ignore[return-value]
 
 
 def test_a_wrong_time_to_wake_is_logged_once_and_the_server_goes_on():

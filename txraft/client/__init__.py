@@ -4,6 +4,7 @@ Clients of typed state machines.
 - `blocking`: `connect` and `watch`, for ordinary programs.
 - `aio`: `AsyncClient`, for asyncio.
 - `deferred`: `DeferredClient`, for Twisted.
+- `remote`: `Remote`, with which the helpers of a machine use any of these.
 - `protocol`: what they have in common, without I/O. `wire` has its messages.
 """
 
@@ -13,11 +14,12 @@ from typing import TYPE_CHECKING
 
 from txraft.client.aio import AsyncClient
 from txraft.client.blocking import connect, watch
+from txraft.client.remote import Remote
 
 if TYPE_CHECKING:
     from txraft.client.deferred import DeferredClient
 
-__all__ = ["AsyncClient", "DeferredClient", "connect", "watch"]
+__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "watch"]
 
 
 def __getattr__(name: str) -> object:

@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import time
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
-from txraft.client.driver import Driver, Link, in_random_order, news_of, result_of
+from txraft.client.blocking import Twins
+from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
+from txraft.client.remote import LoopCaller, part_for
 from txraft.client.threads import HomeLoop
 from txraft.net.client_tls import make_context
+from txraft.typed.machine import Machine
 
 M = TypeVar("M")
+Own = TypeVar("Own", bound=Machine)
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -47,6 +52,8 @@ class AsyncClient(Generic[M]):
         self._arguments = (machine, servers, timeout)
         self._login = user, password
         self._tls = make_context(tls_dir)
+        self._tls_dir = tls_dir
+        self._methods = Methods(machine)
         self._driver: Driver | None = None
         self._attempts: set[asyncio.Task[None]] = set()
 
@@ -55,26 +62,41 @@ class AsyncClient(Generic[M]):
         self._loop = loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
+        self._twins = Twins(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         assert self._driver is not None
         self._driver.close()
+        self._twins.close()
 
-    async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    async def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Carry out a command, or answer a query. Return the method's result, or raise its exception.
 
         If you cancel the call of a command, it may still be carried out.
 
-        :param method: such as `Bank.deposit`.
+        :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         """
+        method = self._methods[method]
         result: R = result_of(method, await self._outcome(method, args, kwargs))
         return result
 
-    async def watch(
-        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]:
+    @overload
+    def watch(
+        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
+
+    async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed.
 
@@ -87,18 +109,42 @@ class AsyncClient(Generic[M]):
 
         :param method: such as `Bank.balance`.
         """
-        seen = b""
+        method, seen = self._methods[method], b""
         while True:
             result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
             # While the caller uses the result, nothing is pending. So a slow caller costs nothing, and may stop here.
             yield cast(R, result)
 
-    async def _outcome(self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None) -> bytes | Exception:
+    @overload
+    def part(self, part: type[Own], /) -> Own: ...
+
+    @overload
+    def part(self, part: Own, /) -> Own: ...
+
+    def part(self, part: Any, /) -> Any:
+        """
+        Return an object with the helpers of a part.
+
+            async with client.part(Shop.locks).hold("report"):
+                ...
+
+        :param part: such as `Shop.locks`. For the helpers of the machine itself, pass its class.
+        """
+        assert self._driver is not None, "use the client in `async with`"
+        protocol = self._driver.protocol
+        caller = LoopCaller(
+            self._outcome, asyncio.sleep, time.monotonic, self._twins.twin, lambda: protocol.is_closed, is_asyncio=True
+        )
+        return part_for(self._arguments[0], part, caller)
+
+    async def _outcome(
+        self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
+    ) -> bytes | Exception:
         assert self._driver is not None, "use the client in `async with`"
         if asyncio.get_running_loop() is not self._loop:
-            return await self._home.run(self._outcome, method, args, kwargs, seen)
+            return await self._home.run(self._outcome, method, args, kwargs, seen, timeout_s)
         outcomes: asyncio.Future[bytes | Exception] = self._loop.create_future()
-        call_id = self._driver.call(method, args, kwargs, partial(_end, outcomes), seen)
+        call_id = self._driver.call(method, args, kwargs, partial(_end, outcomes), seen, timeout_s)
         try:
             return await outcomes
         except BaseException:

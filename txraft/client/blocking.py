@@ -9,6 +9,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -16,14 +18,22 @@ import attrs
 
 from txraft.client.driver import begin, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
+from txraft.client.remote import StandIn
+from txraft.errors import Unavailable
 from txraft.net.client_tls import make_context
-from txraft.typed.calls import encode_call, is_command
+from txraft.typed.calls import encode_call
+from txraft.typed.machine import name_parts
 
 M = TypeVar("M")
 P = ParamSpec("P")
 R = TypeVar("R")
 
 RECEIVE_BYTES = 256 << 10
+
+MAX_IDLE = 8
+"""So many connections of a client's twins stay open for their next calls."""
+
+_CLOSED = "the client was closed"
 
 
 def connect(
@@ -35,7 +45,7 @@ def connect(
     password: str = "",
 ) -> M:
     """
-    Return an object that has the machine's commands and queries.
+    Return an object that has the machine's commands, queries, helpers and parts.
 
         with connect(Bank, "10.0.0.1:29921,10.0.0.2:29921") as bank:
             bank.deposit("ann", 20)
@@ -61,6 +71,7 @@ def connect(
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
+    name_parts(machine)
     return cast(M, _Proxy(machine, _Client(servers, timeout, tls_dir, (user, password))))
 
 
@@ -88,35 +99,26 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
         client.close()
 
 
-class _Proxy:
-    """Has a function for each command and query of a machine."""
+class _Proxy(StandIn):
+    """What `connect` returns, and each of its parts."""
 
-    _machine: type
-    _client: _Client
+    txraft_client: _Client
 
-    def __init__(self, machine: type, client: _Client) -> None:
-        vars(self).update(_machine=machine, _client=client)
+    def __init__(self, machine: type, client: _Client, path: str = "") -> None:
+        super().__init__(machine, path, partial(_Method, client), client.caller)
+        vars(self).update(txraft_client=client)
+
+    def txraft_part(self, path: str) -> StandIn:
+        return _Proxy(self.txraft_machine, self.txraft_client, path)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Proxy, (self._machine, self._client)
+        return _Proxy, (self.txraft_machine, self.txraft_client, self.txraft_path)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._client.close()
-
-    def __getattr__(self, name: str) -> Callable[..., object]:
-        method: Any = getattr(self._machine, name, None)
-        try:
-            is_command(method)
-        except TypeError:
-            raise AttributeError(f"{self._machine.__name__}.{name} is neither a @command nor a @query") from None
-        call = vars(self)[name] = _Method(self._client, method)
-        return call
-
-    def __setattr__(self, name: str, value: object) -> None:
-        raise AttributeError(f"{self._machine.__name__}.{name} can't be set by a client; write a @command that does so")
+        self.txraft_client.close()
 
 
 @attrs.frozen
@@ -163,12 +165,24 @@ class _Client:
 
     def _begin(self) -> None:
         """Begin without a connection and a session."""
+        # Held while the socket is closed, so that `wake` never hits a file that has got its number since.
+        self._closing = threading.RLock()
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
+        self._twins = Twins(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
+        self._helping = self._twins.twin()
         if self.is_closed:
             self._protocol.close(monotonic())
+            self._helping.close()
         self._caller = 0  # The thread whose call is under way.
         self._pid = os.getpid()
+
+    def caller(self) -> Twin:
+        """Return what makes the calls of helpers. They may wait for long, so they leave this connection to others."""
+        if self._pid != os.getpid():
+            with self._turn():
+                pass
+        return self._helping
 
     @property
     def _lock(self) -> threading.Lock:
@@ -193,7 +207,12 @@ class _Client:
             yield
 
     def outcome(
-        self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None = None
+        self,
+        method: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        seen: bytes | None = None,
+        limit: _Limit | None = None,
     ) -> bytes | Exception:
         """Call a method, and return its outcome. See `begin` for `seen`."""
         request = encode_call(method, args, kwargs)
@@ -204,7 +223,7 @@ class _Client:
             self._caller = threading.get_ident()
             call_id = begin(self._protocol, method, request, seen, began)
             try:
-                return self._wait(call_id)
+                return self._wait(call_id, limit)
             except BaseException:
                 # Such as Ctrl-C. It may have come between any two steps.
                 self._protocol.interrupted(monotonic())
@@ -214,9 +233,14 @@ class _Client:
                 self._protocol.give_up(call_id)
                 self._caller = 0
 
-    def _wait(self, call_id: int) -> bytes | Exception:
+    def _wait(self, call_id: int, limit: _Limit | None) -> bytes | Exception:
         """Return the outcome of the only call."""
         while True:
+            if limit is not None and limit.closed.is_set:
+                self._protocol.expire(call_id, _CLOSED)
+                self._protocol.interrupted(monotonic())
+            elif limit is not None and monotonic() >= limit.deadline:
+                self._protocol.end_late(call_id, limit.timeout_s)
             ready = self._protocol.ready(monotonic())
             if ready.disconnect:
                 self._disconnect()
@@ -227,15 +251,17 @@ class _Client:
                 if ended_id == call_id:
                     return outcome
             try:
-                self._exchange(ready)
+                self._exchange(ready, limit)
             except TimeoutError:
                 continue
             except OSError as error:
-                self._protocol.disconnected(str(error), monotonic())
+                # `wake` has broken the connection, and the server isn't to blame.
+                if limit is None or not limit.closed.is_set:
+                    self._protocol.disconnected(str(error), monotonic())
 
-    def _exchange(self, ready: Ready) -> None:
+    def _exchange(self, ready: Ready, limit: _Limit | None) -> None:
         """Connect, send or receive. Wait until `ready.wake_at` at most."""
-        wait_s = max(0.001, ready.wake_at - monotonic())
+        wait_s = max(0.001, (ready.wake_at if limit is None else min(ready.wake_at, limit.deadline)) - monotonic())
         if ready.connect is not None:
             connection = _open(*ready.connect, wait_s)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -243,7 +269,7 @@ class _Client:
             self._protocol.connected(monotonic())
         elif self._socket is None:
             # Looked up now, since gevent may have replaced it after the import.
-            time.sleep(wait_s)
+            (time.sleep if limit is None else limit.closed.wait)(wait_s)
         elif self._unsent:
             self._socket.settimeout(wait_s)
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
@@ -254,17 +280,155 @@ class _Client:
                 raise ConnectionError("the server has closed the connection")
             self._protocol.received(data, monotonic())
 
+    def wake(self) -> None:
+        """Break the connection from another thread, so that a call that waits for the server looks at its limit."""
+        with self._closing, contextlib.suppress(OSError):
+            if self._socket is not None:
+                # Not the method of a TLS socket, which changes what the other thread is using.
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
     def close(self) -> None:
         with self._turn():
             self.is_closed = True
+            self._helping.close()
+            self._twins.close()
             self._protocol.close(monotonic())
             self._disconnect()
 
     def _disconnect(self) -> None:
         self._unsent = b""
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        with self._closing:
+            if self._socket is not None:
+                self._socket.close()
+                self._socket = None
+
+
+class _Flag:
+    """Like `threading.Event`, but a signal handler may set it while its own thread waits."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._gate = threading.Lock()
+        self._gate.acquire()
+
+    def set(self) -> None:
+        self.is_set = True
+        with contextlib.suppress(RuntimeError):
+            self._gate.release()
+
+    def wait(self, seconds: float) -> bool:
+        if not self.is_set and self._gate.acquire(timeout=min(max(0.0, seconds), threading.TIMEOUT_MAX)):
+            # For the next thread that waits.
+            self.set()
+        return self.is_set
+
+
+@attrs.frozen
+class _Limit:
+    """What ends a call of a twin before the client's timeout."""
+
+    closed: _Flag
+    timeout_s: float
+    deadline: float
+
+
+class Twins:
+    """
+    The connections of one client's twins. Each call borrows one, with its session. Any thread may use this.
+
+    :param known: the client's own protocol object, which has learned the other servers.
+    """
+
+    def __init__(
+        self, servers: str, timeout_s: float, tls_dir: str | None, login: tuple[str, str], known: ClientProtocol
+    ) -> None:
+        self._settings = servers, timeout_s, tls_dir and os.path.abspath(tls_dir), login
+        self._known = known
+        self._idle: list[_Client] = []
+        self._is_closed = False
+
+    def twin(self) -> Twin:
+        """See `Remote.twin`."""
+        return Twin(self)
+
+    @contextlib.contextmanager
+    def borrowed(self) -> Iterator[_Client]:
+        """Use a client that no other thread uses."""
+        try:
+            client = self._idle.pop()
+        except IndexError:
+            client = _Client(*self._settings)
+            client._protocol.learn_from(self._known)
+        try:
+            yield client
+        finally:
+            # The program's own client may never have been connected.
+            self._known = client._protocol if client._protocol.knows_members else self._known
+            self._idle.append(client)
+            self._keep(0 if self._is_closed else MAX_IDLE)
+
+    def close(self) -> None:
+        """Keep no connection open from now on. Twins go on working, so that they can give back what they hold."""
+        self._is_closed = True
+        self._keep(0)
+
+    def _keep(self, count: int) -> None:
+        with contextlib.suppress(IndexError):
+            while len(self._idle) > count:
+                self._idle.pop(0).close()
+
+
+class Twin:
+    """A blocking `Caller`. It can be closed from another thread."""
+
+    is_blocking = True
+    is_asyncio = False
+
+    def __init__(self, twins: Twins) -> None:
+        self._twins = twins
+        self._closed = _Flag()
+        self._busy: set[_Client] = set()
+
+    @property
+    def is_closed(self) -> bool:
+        """See `Remote`."""
+        return self._closed.is_set
+
+    async def outcome(
+        self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None
+    ) -> bytes | Exception:
+        """See `Caller`."""
+        if self.is_closed:
+            return Unavailable(_CLOSED)
+        timeout_s = inf if timeout_s is None else timeout_s
+        with self._twins.borrowed() as client:
+            self._busy.add(client)
+            try:
+                return client.outcome(
+                    method, args, kwargs, seen, _Limit(self._closed, timeout_s, monotonic() + timeout_s)
+                )
+            finally:
+                self._busy.discard(client)
+
+    async def sleep(self, seconds: float) -> None:
+        """See `Remote`."""
+        if self._closed.wait(seconds):
+            raise Unavailable(_CLOSED)
+
+    def seconds(self) -> float:
+        """See `Remote`."""
+        return monotonic()
+
+    def twin(self) -> Twin:
+        """See `Remote`."""
+        return Twin(self._twins)
+
+    def close(self) -> None:
+        """See `Remote`."""
+        self._closed.set()
+        # A client that has just gone to another call only has to connect again.
+        for client in [*self._busy]:
+            client.wake()
 
 
 def _open(host: str, port: int, wait_s: float) -> socket.socket:

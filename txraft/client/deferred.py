@@ -4,20 +4,25 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
+from txraft.client.blocking import Twins
 from txraft.client.driver import Driver, Link, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
+from txraft.client.remote import LoopCaller, part_for
 from txraft.net.tcp import tune, why_lost, why_not_connected, write_now
+from txraft.typed.machine import Machine
 
 M = TypeVar("M")
+Own = TypeVar("Own", bound=Machine)
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -52,46 +57,74 @@ class DeferredClient(Generic[M]):
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
         self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=(user, password))
+        self._machine = machine
+        self._twins = Twins(servers, timeout, tls_dir, (user, password), self._driver.protocol)
         if not getattr(reactor, "running", True):
             # twistd reads a .tac file, and then forks to become a daemon.
             self._driver.pid = None
 
-    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
+    @overload
+    def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
+
+    @overload
+    def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
+
+    def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
         Carry out a command, or answer a query. Fires with the method's result, or fails with its exception.
 
         If you cancel the Deferred of a command, the command may still be carried out.
 
-        :param method: such as `Bank.deposit`.
+        :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         :raises TypeError: the arguments are wrong.
         """
+        method = self._driver.methods[method]
         return self._outcome(method, args, kwargs).addCallback(partial(result_of, method))
 
-    async def watch(
-        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]:
+    @overload
+    def watch(
+        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
+
+    async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. For coroutines that Twisted runs.
 
         See `txraft.client.AsyncClient.watch`.
         """
-        seen = b""
+        method, seen = self._driver.methods[method], b""
         while True:
             result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
             yield cast(R, result)
 
-    def _outcome(self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None) -> Deferred[bytes | Exception]:
+    @overload
+    def part(self, part: type[Own], /) -> Own: ...
+
+    @overload
+    def part(self, part: Own, /) -> Own: ...
+
+    def part(self, part: Any, /) -> Any:
+        """Return an object with the helpers of a part. See `txraft.client.AsyncClient.part`."""
+        return part_for(self._machine, part, caller_of(self))
+
+    def _outcome(
+        self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
+    ) -> Deferred[bytes | Exception]:
         if is_other_thread(self._reactor):
             raise RuntimeError(
                 "only the reactor's thread may call this; in other threads, use call_blocking of the server, "
                 "twisted.internet.threads.blockingCallFromThread, or txraft.client.connect"
             )
         outcomes: Deferred[bytes | Exception] = Deferred(lambda _: self._driver.give_up(call_id))
-        call_id = self._driver.call(method, args, kwargs, outcomes.callback, seen)
+        call_id = self._driver.call(method, args, kwargs, outcomes.callback, seen, timeout_s)
         return outcomes
 
     def close(self, why: str = "the client was closed") -> None:
         """End the connection. Calls without a result fail, and the error says `why`."""
+        self._twins.close()
         self._driver.close(why)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
@@ -99,6 +132,15 @@ class DeferredClient(Generic[M]):
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel
         attempt.addErrback(lambda failure: link.lost(why_not_connected(failure.value)))
+
+
+def caller_of(client: DeferredClient[Any]) -> LoopCaller:
+    """Return what makes the calls of a client's helpers."""
+    reactor, protocol = client._reactor, client._driver.protocol
+    sleep = partial(deferLater, reactor)
+    return LoopCaller(
+        client._outcome, sleep, reactor.seconds, client._twins.twin, lambda: protocol.is_closed, is_asyncio=False
+    )
 
 
 def is_other_thread(reactor: Any) -> bool:

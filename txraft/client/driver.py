@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import random
 from collections.abc import Callable, Sequence
@@ -11,7 +12,9 @@ from typing import Any, Protocol
 from txraft.client.protocol import ClientProtocol
 from txraft.client.wire import digest
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
+from txraft.typed.machine import name_parts
 from txraft.typed.narrowing import narrow
+from txraft.typed.parts import layout_of, original
 
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
 
@@ -26,6 +29,36 @@ class Timer(Protocol):
 
     def cancel(self) -> None:
         """Don't call it. It hasn't been called yet."""
+
+
+class Methods(dict[Any, Callable[..., Any]]):
+    """For each command or query that a user may pass, the function with its path and types in this machine."""
+
+    def __init__(self, machine: Any) -> None:
+        name_parts(machine)
+        self._machine = machine
+
+    def __missing__(self, method: Any) -> Callable[..., Any]:
+        found = method_named(self._machine, getattr(method, "__name__", ""))
+        if found is None or original(found) is not original(method) or inspect.ismethod(method):
+            raise TypeError(
+                f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
+                "Bank.deposit"
+            )
+        self[method] = found
+        return found
+
+
+def method_named(machine: Any, name: str) -> Callable[..., Any] | None:
+    """Return the command or query with a name such as `deposit` or `mails.put`, or None if clients have none."""
+    try:
+        return layout_of(machine).methods.get(name)
+    except TypeError:
+        # A client's class may lack the types of the state.
+        method = getattr(machine, name, None)
+        if hasattr(method, "txraft_kind"):
+            return method
+        raise
 
 
 class Link:
@@ -70,6 +103,7 @@ class Driver:
     :param connect: begins to connect a link to a host and port. Sets `Link.abort`.
     :param rng: spreads the clients over servers and time. Simulated clients pass one with a seed.
     :ivar pid: the process that may use this client. None: the first one that connects.
+    :ivar methods: `result_of` needs the function that this has for a method.
     """
 
     def __init__(
@@ -88,11 +122,12 @@ class Driver:
         self.seconds = seconds
         self.link: Link | None = None
         self.pid: int | None = os.getpid()
-        self._machine = machine
+        self.methods = Methods(machine)
         self._call_later = call_later
         self._call_soon = call_soon
         self._connect = connect
         self._waiting: dict[int, OnOutcome] = {}
+        self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._new_calls = 0
         # When the protocol object wants to be asked again. Calls have a timer of their own, so this one may stay.
@@ -101,26 +136,31 @@ class Driver:
         self._soon: Timer | None = None
 
     def call(
-        self, method: Callable[..., Any], args: Any, kwargs: Any, on_outcome: OnOutcome, seen: bytes | None = None
+        self,
+        method: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        on_outcome: OnOutcome,
+        seen: bytes | None = None,
+        timeout_s: float | None = None,
     ) -> int:
         """
         Begin a call, and return its id.
 
         :param seen: wait for another outcome than this one. See `begin`.
+        :param timeout_s: see `ClientProtocol.end_late`.
         :raises TypeError: the machine has no such command or query, or the arguments are wrong.
         :raises RuntimeError: this process is a fork of the one that made the client.
         """
         if self.pid not in (os.getpid(), None):
             # Both would use one event loop, one connection and one session.
             raise RuntimeError(FORKED)
-        if getattr(self._machine, getattr(method, "__name__", ""), None) is not method:
-            raise TypeError(
-                f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
-                "Bank.deposit"
-            )
+        method = self.methods[method]
         now = self.seconds()
         call_id = begin(self.protocol, method, encode_call(method, args, kwargs), seen, now)
         self._waiting[call_id] = on_outcome
+        if timeout_s is not None:
+            self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
         self._run_soon()
         self._new_calls += 1
         if self._new_calls == GROUP_CALLS:
@@ -130,10 +170,17 @@ class Driver:
 
     def give_up(self, call_id: int) -> None:
         """Forget a call, if it has no outcome yet."""
+        if call_id in self._limits:
+            self._limits.pop(call_id).cancel()
         if self._waiting.pop(call_id, None) is not None:
             self.protocol.give_up(call_id)
             # The server must learn of it if this was a watch.
             self._run_soon()
+
+    def _end_late(self, call_id: int, timeout_s: float) -> None:
+        del self._limits[call_id]
+        self.protocol.end_late(call_id, timeout_s)
+        self.run()
 
     def _run_soon(self) -> None:
         """Call `run` at the end of this turn, so that its calls travel together."""
@@ -149,6 +196,8 @@ class Driver:
         self._act()
         outcomes, self._outcomes = self._outcomes, []
         for call_id, outcome in outcomes:
+            if call_id in self._limits:
+                self._limits.pop(call_id).cancel()
             if on_outcome := self._waiting.pop(call_id, None):
                 on_outcome(outcome)
 

@@ -311,6 +311,33 @@ class ClientProtocol:
         if call_id in self._calls:
             self._forget(self._calls[call_id])
 
+    def expire(self, call_id: int, why: str) -> None:
+        """End a call before its timeout, if it isn't over. Its outcome is the error of a timeout, which says `why`."""
+        if call_id in self._calls:
+            self._stop_waiting(self._calls[call_id], why)
+
+    def end_late(self, call_id: int, timeout_s: float) -> None:
+        """End a call that had a shorter timeout of its own. For a watch, that is no failure of the cluster."""
+        if call_id in self._calls and self._calls[call_id].kind is _WATCH:
+            self._end(self._calls[call_id], TimeoutError("the query hasn't had the result in time"))
+        self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {self._last_problem()}")
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return bool(self._why_closed)
+
+    @property
+    def knows_members(self) -> bool:
+        """Whether a server has named the servers of the cluster."""
+        return bool(self._members)
+
+    def learn_from(self, other: ClientProtocol) -> None:
+        """Know the servers that another client of the same cluster knows. That one may run in another thread."""
+        self._cluster_id, self._members = other._cluster_id, [*other._members]
+        if (connection := other._connection) is not None and connection.welcome is not None:
+            self._leader = other._leader or connection.address
+
     def close(self, now: float, why: str = "the client was closed") -> None:
         """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
         self._why_closed = why

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pkgutil
 import sys
+import typing
 from importlib import import_module
 from operator import attrgetter
 
@@ -55,13 +56,13 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
     :param name: what a message calls it.
     :raises ConfigError: it is neither, or the class can't be served.
     """
-    if isinstance(machine, type):
-        from txraft.typed.machine import Machine
+    if isinstance(typing.get_origin(machine) or machine, type):
+        from txraft.typed.machine import is_machine
         from txraft.typed.plugin import TypedPlugin
 
-        if issubclass(machine, Machine):
-            return TypedPlugin(machine)
-        if IStateMachinePlugin.implementedBy(machine):
+        if is_machine(machine):
+            return TypedPlugin(typing.cast(typing.Any, machine))
+        if isinstance(machine, type) and IStateMachinePlugin.implementedBy(machine):
             raise ConfigError(f"{name} is a class, but a plugin is an instance; {_instantiate(machine)}, and name that")
     if not IStateMachinePlugin.providedBy(machine):
         raise ConfigError(

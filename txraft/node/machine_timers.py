@@ -1,5 +1,5 @@
 """
-Time for state machines: when their timers are due.
+What a state machine does without a client: its timers, and the commands that it has the leader append.
 
 A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
 command when a timer is due, the leader appends an entry without a command.
@@ -25,9 +25,21 @@ After a restart of all servers, time goes on from the last entry. So no timer is
 
 
 def check_timer(raft: Raft, state: State) -> None:
-    """If this server leads, append an entry if the machine's timer is due. Call this after each tick."""
-    if isinstance(raft.role, Leader) and _needs_entry(raft, state):
-        raft.role.append_time()
+    """If this server leads, append an entry if the machine's timer is due, or it has a command. Call this each tick."""
+    leader = raft.role
+    if not isinstance(leader, Leader):
+        return
+    if state.proposing is not None and _may_append_command(raft, leader):
+        command = state.run(state.proposing.next_command, raft.elapsed_ms)
+        if command is not None:
+            leader.append_unreserved(EntryKind.COMMAND, command)
+    if _needs_entry(raft, state):
+        leader.append_time()
+
+
+def _may_append_command(raft: Raft, leader: Leader) -> bool:
+    is_current = raft.log.term(raft.applied_index) == raft.term
+    return is_current and raft.has_room and not leader.reconfiguration.transfer_to
 
 
 def _needs_entry(raft: Raft, state: State) -> bool:

@@ -13,9 +13,9 @@ from typing import Any
 from txraft.core.leader import Leader
 from txraft.core.levels import CURRENT, Level
 from txraft.core.log import EntryKind
-from txraft.core.machine_id import machine_id, machine_name, machine_version
+from txraft.core.machine_id import machine_version
 from txraft.core.raft import Raft
-from txraft.interfaces import ILeveledMachine, IStateMachine, IVersionedMachine
+from txraft.interfaces import ILeveledMachine, IMachineWithParts, IStateMachine, IVersionedMachine
 from txraft.node.local_server import LocalServer
 
 
@@ -106,16 +106,18 @@ class Upgrades:
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
-        own = self._server.identity.machine
-        is_own = self._version_proposer is leader
-        needed = machine_version(own) if is_own else self._machine.version_in_force
+        needed = _versions_in(self._server.identity.machine) if self._version_proposer is leader else self._in_force()
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {
-            server_id: f"it has version {machine_version(machines[server_id])} of the state machine, but the cluster "
-            f"uses version {needed}. Install version {needed} there"
+            server_id: why
             for server_id in leader.reconfiguration.catching_up
-            if machines.get(server_id) and machine_version(machines[server_id]) < needed
+            if machines.get(server_id) and (why := _why_too_old(_versions_in(machines[server_id]), needed))
         }
+
+    def _in_force(self) -> dict[str, int]:
+        """Return the versions in force, as `_versions_in` does."""
+        parts = self._machine.parts_in_force if IMachineWithParts.providedBy(self._machine) else {}
+        return {"": self._machine.version_in_force, **parts}
 
     def missing(self, raft: Raft) -> list[str]:
         """Return the members that aren't known to have this server's version, if that isn't in force yet."""
@@ -129,8 +131,8 @@ class Upgrades:
         """Return the members that are only known to have the version in force, or none at all."""
         if self._machine is None or self._server.raft is None:
             return []
-        in_force = machine_id(machine_name(self._server.identity.machine), self._machine.version_in_force)
-        return [server_id for server_id, found in self._machines(self._server.raft).items() if found in ("", in_force)]
+        in_force, machines = self._in_force(), self._machines(self._server.raft)
+        return [server_id for server_id, found in machines.items() if not found or _versions_in(found) == in_force]
 
     def _machines(self, raft: Raft) -> dict[str, str]:
         """Return the id of each member's state machine. It is empty if this server hasn't met that member."""
@@ -138,3 +140,20 @@ class Upgrades:
         return {
             server_id: known[server_id].machine if server_id in known else "" for server_id in raft.membership.members
         }
+
+
+def _versions_in(machine: str) -> dict[str, int]:
+    """Return the versions in an id such as `shop/2,mails=1`, by part. The machine's own has the empty name."""
+    own, *parts = machine.split(",")
+    pairs = (part.partition("=") for part in parts)
+    return {name: int(number) for name, _, number in pairs if number.isdecimal()} | {"": machine_version(own)}
+
+
+def _why_too_old(found: dict[str, int], needed: dict[str, int]) -> str:
+    """Return why a server with these versions can't follow the cluster. Empty if it can."""
+    for name, version in sorted(needed.items()):
+        if found.get(name, 0) < version:
+            what = f"the part {name}" if name else "the state machine"
+            has = f"has version {found[name]} of" if name in found else "lacks"
+            return f"it {has} {what}, but the cluster uses version {version}. Install version {version} there"
+    return ""

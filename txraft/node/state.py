@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IReactorTime
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
-from txraft.interfaces import IPreparedRestore, ISlicedMachine, IStateMachine, ITimedStateMachine
+from txraft.interfaces import IPreparedRestore, IProposingMachine, ISlicedMachine, IStateMachine, ITimedStateMachine
 from txraft.node.pending import Proposals
 from txraft.node.replay_watch import ReplayWatch
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
@@ -41,6 +41,7 @@ class State:
 
     :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
+    :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     """
 
@@ -55,6 +56,7 @@ class State:
         self.run = context.run
         self._is_sliced = ISlicedMachine.providedBy(machine)
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
+        self.proposing: Any = IProposingMachine(machine, None)
 
     @property
     def next_timer_ms(self) -> int | None:

@@ -12,8 +12,9 @@ import os
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
+import attrs
 from twisted.application.service import Service
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import ReactorBase
@@ -22,8 +23,9 @@ from twisted.internet.threads import blockingCallFromThread
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.client.deferred import DeferredClient, is_other_thread
+from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
 from txraft.client.driver import FORKED
+from txraft.client.remote import part_for
 from txraft.client.threads import HomeLoop
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
@@ -38,6 +40,7 @@ from txraft.server.tap import Plan, make_plan, make_server
 from txraft.typed.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 
+Own = TypeVar("Own", bound=Machine)
 P = ParamSpec("P")
 R = TypeVar("R")
 Path = str | os.PathLike[str]
@@ -193,14 +196,20 @@ class RaftService(Service):
         if server is not None:
             server.stopService().chainDeferred(stopped)
 
-    def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]:
+    @overload
+    def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
+
+    @overload
+    def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
+
+    def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
         Carry out a command, or answer a query, whichever server leads. Fires with the method's result, or fails with
         its exception.
 
         Fails with `Stopped` if this server isn't running, and otherwise like the calls of `txraft.client.connect`.
 
-        :param method: such as `Bank.deposit`.
+        :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         :raises TypeError: the arguments are wrong.
         """
         if self._client is None:
@@ -208,23 +217,33 @@ class RaftService(Service):
         self._require_own_process()
         return self._client.call(method, *args, **kwargs)
 
-    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    def call_blocking(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    def call_blocking(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Do the same as `call` from another thread than the reactor's. Return the result, or raise the exception.
 
         :raises RuntimeError: this is the reactor's thread, or another process.
         """
-        if self._client is None:
-            raise Stopped(self._why_stopped)
-        self._require_own_process()
+        self._running_client()
         if not is_other_thread(self._reactor):
             raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
         call: Any = partial(self.call, method, *args, **kwargs)
         return cast(R, blockingCallFromThread(self._reactor, call))
 
+    @overload
     def watch(
-        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]:
+        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
+
+    def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. For coroutines that Twisted runs.
 
@@ -232,10 +251,29 @@ class RaftService(Service):
 
         :raises Stopped: this server isn't running.
         """
+        return self._running_client().watch(method, *args, **kwargs)
+
+    @overload
+    def part(self, part: type[Own], /) -> Own: ...
+
+    @overload
+    def part(self, part: Own, /) -> Own: ...
+
+    def part(self, part: Any, /) -> Any:
+        """
+        Return an object with the helpers of a part, which works until this server stops.
+
+        See `txraft.client.AsyncClient.part`.
+
+        :raises Stopped: this server isn't running.
+        """
+        return self._running_client().part(part)
+
+    def _running_client(self) -> DeferredClient[Any]:
         if self._client is None:
             raise Stopped(self._why_stopped)
         self._require_own_process()
-        return self._client.watch(method, *args, **kwargs)
+        return self._client
 
     def _require_own_process(self) -> None:
         if self._pid != os.getpid():
@@ -342,11 +380,23 @@ class AsyncServer:
             raise Stopped("another worker of this program runs the server; use `call` or `watch`")
         return self._service.node
 
-    async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    async def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
         return await self._at_home().run(_outcome_of, partial(self._service.call, method, *args, **kwargs))
 
-    def call_blocking(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    def call_blocking(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    def call_blocking(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Do the same as `call` from another thread, such as that of a `def` endpoint, and wait for the result.
 
@@ -355,9 +405,15 @@ class AsyncServer:
         result: R = self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
         return result
 
-    async def watch(
-        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]:
+    @overload
+    def watch(
+        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
+
+    async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. Fails with `Stopped` like `call`.
 
@@ -366,6 +422,23 @@ class AsyncServer:
         results = self._service.watch(method, *args, **kwargs)
         while True:
             yield await self._at_home().run(_outcome_of, lambda: Deferred.fromCoroutine(_next_of(results)))
+
+    @overload
+    def part(self, part: type[Own], /) -> Own: ...
+
+    @overload
+    def part(self, part: Own, /) -> Own: ...
+
+    def part(self, part: Any, /) -> Any:
+        """See `RaftService.part`."""
+        caller, home = caller_of(self._service._running_client()), self._at_home()
+
+        async def outcome(*arguments: Any) -> Any:
+            return await home.run(_outcome_of, partial(cast(Any, caller.outcome), *arguments))
+
+        return part_for(
+            self._service._machine, part, attrs.evolve(caller, outcome=outcome, sleep=asyncio.sleep, is_asyncio=True)
+        )
 
     async def when_failed(self) -> FatalError:
         """Wait until this server fails, and return the reason. It doesn't fail when you stop it."""

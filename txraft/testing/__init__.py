@@ -6,6 +6,7 @@ from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.network import NetworkFaults
+from txraft.typed.timers import pass_time
 
 __all__ = [
     "Cluster",
@@ -14,6 +15,7 @@ __all__ = [
     "NetworkFaults",
     "RecordingMachine",
     "StateDiverged",
+    "pass_time",
     "replay",
     "simulate",
 ]

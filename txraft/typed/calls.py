@@ -5,6 +5,7 @@ A call is an array: a tag, then the arguments in the order of the signature, up 
 The tag is the method's name, the number of arguments, and a checksum of their names and types, such as
 `deposit/2/1f2e3d4c`. So servers know whether the caller means the same method as they do. A call in the format `LONG`
 is wrapped in another one, with a tag such as `deposit/long`. Release 0.2 refuses that as a call that it doesn't have.
+The name of a part's method begins with the part's path, as in `mails.put/1/5b6a7c8d`.
 
 An outcome begins with `=`, and the result follows. If the method raised an exception, the outcome begins with `!`, and
 the exception's type, arguments and attributes follow. If the version in force doesn't have the call, the outcome begins
@@ -21,6 +22,7 @@ import functools
 import inspect
 import os.path
 import re
+import sys
 import traceback
 import typing
 import zlib
@@ -67,7 +69,7 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
     :raises TypeError: the arguments don't fit the signature or its types.
     """
-    about = signature_of(method)
+    about, passed = signature_of(method), args
     try:
         if kwargs or about.keywords or len(args) != len(about.names):
             # Only then, because this takes as long as all the rest of a call.
@@ -85,6 +87,8 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     except (TypeError, ValueError) as error:
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
         raise TypeError(f"{_name(method)}: {why}") from None
+    if about.check is not None:
+        about.check(*passed, **kwargs)
     return wrap(method, call) if call[:2] == LONG else call
 
 
@@ -122,7 +126,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     """
     Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
 
-    :raises CommandFailed: the exception is neither built in nor a class that the method's module has.
+    :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules.
     :raises UpgradePending: the version in force doesn't have the call.
     :raises TypeError: the result hasn't the annotated type.
     """
@@ -193,6 +197,12 @@ def lines_of(error: Exception) -> list[str]:
 _ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
 
 
+def error_in(outcome: bytes) -> str:
+    """Return the type and the text of the exception in an outcome that begins with `!`."""
+    name, arguments, _ = _ERROR.decode_exactly(outcome[1:])
+    return f"{name}: {', '.join(map(str, arguments))}"
+
+
 def _decode_error(method: Method, data: bytes) -> Exception:
     name, arguments, attributes = _ERROR.decode_exactly(data)
     kind = _find(method, name.split("."))
@@ -213,13 +223,18 @@ def _decode_error(method: Method, data: bytes) -> Exception:
 
 
 def _find(method: Method, path: list[str]) -> object:
-    """Return what the method's module has by the end of this path, such as `Shop.Closed` for `app.Shop.Closed`."""
+    """Return what the machine's modules have by the end of this path, such as `Shop.Closed` for `app.Shop.Closed`."""
     if len(path) == 1:
         return getattr(builtins, path[0], None)
-    # The first names don't matter: a module that runs as a script is called `__main__`.
-    for start, name in enumerate(path):
-        with contextlib.suppress(KeyError, AttributeError):
-            return functools.reduce(getattr, path[start + 1 :], method.__globals__[name])
+    if ".".join(path[:-1]) == CommandFailed.__module__:
+        return getattr(sys.modules[CommandFailed.__module__], path[-1], None)
+    spaces = getattr(method, "txraft_spaces", [])
+    defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
+    for space in (*defining, getattr(method, "txraft_original", method).__globals__, *spaces):
+        # The first names don't matter: a module that runs as a script is called `__main__`.
+        for start, name in enumerate(path):
+            with contextlib.suppress(KeyError, AttributeError):
+                return functools.reduce(getattr, path[start + 1 :], space[name])
     return None
 
 
@@ -270,6 +285,7 @@ class Signature:
     :ivar parameters: descriptions of the parameters.
     :ivar calls: for each number of arguments, a type that encodes as a call, and its codec.
     :ivar result: for results.
+    :ivar check: see `before_sending`.
     """
 
     is_command: bool
@@ -280,6 +296,7 @@ class Signature:
     parameters: tuple[Parameter, ...]
     calls: dict[int, tuple[type[msgspec.Struct], Codec]]
     result: Codec
+    check: Callable[..., object] | None = None
 
 
 @functools.cache
@@ -309,6 +326,7 @@ def signature_of(method: Method) -> Signature:
             described,
             {count: (call, Codec(call)) for count, call in calls.items()},
             Codec(exact(types.get("return", Any), keep_ints=False)),
+            getattr(method, "txraft_check", None),
         )
     except (TypeError, NameError) as error:
         raise TypeError(f"{_name(method)}: {error}") from None

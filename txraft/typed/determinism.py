@@ -9,6 +9,7 @@ import datetime
 import functools
 import hashlib
 import inspect
+import itertools
 import os.path
 import re
 import textwrap
@@ -19,7 +20,8 @@ from typing import Any
 
 from txraft.errors import ConfigError
 from txraft.typed.calls import is_command
-from txraft.typed.machine import Machine, attributes_of
+from txraft.typed.machine import Machine, attributes_of, untyped_parts, why_untyped
+from txraft.typed.parts import layout_of
 
 ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",
@@ -57,13 +59,14 @@ _DATA = (*CONSTANTS, list, dict, set)
 
 def require_deterministic(machine: type[Machine]) -> None:
     """
-    Check the source of a machine's methods. Functions that they call aren't checked.
+    Check the source of the methods of a machine and its parts. Functions that they call aren't checked.
 
     :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
         changes the state. Only one server carries it out, so its state would differ from the others'.
     """
-    for mistake in _mistakes(machine):
-        raise mistake
+    for each in _machines_in(machine):
+        for mistake in _mistakes(each):
+            raise mistake
 
 
 def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
@@ -74,20 +77,50 @@ def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
 
     :param classes: those in the machine's annotations.
     """
+    return [*dict.fromkeys(str(doubt) for each in _machines_in(machine) for doubt in _doubts(each, classes))]
+
+
+def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
+    return [*dict.fromkeys(part.machine for part in layout_of(machine).parts.values())]
+
+
+def _doubts(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
     finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
     changing = _changing(machine)
     helpers = [*_helpers([*changing, *filter(inspect.isfunction, finishers)])]
     found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
     found += [doubt for function in helpers for doubt in _unordered_or_global(function, machine)]
     found += [doubt for kind in classes if dataclasses.is_dataclass(kind) for doubt in _odd_fields(kind, helpers)]
-    return [*dict.fromkeys(map(str, found))]
+    found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
+    return [*found, *map(ConfigError, lost_timers(machine))]
+
+
+def lost_timers(machine: type[Machine]) -> Iterator[str]:
+    """Yield a message for each base class whose timer another base class hides, as in `class Both(Jobs, Locks)`."""
+    for name in ("wake", "wake_at"):
+        bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
+        for first, hidden in itertools.pairwise(bases):
+            # A class that overrides the method of its own base class, or that calls it, knows what it does.
+            used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
+            if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
+                yield (
+                    f"the timer of {hidden.__name__} never fires in {machine.__name__}, because "
+                    f"{first.__name__}.{name} hides it; make them parts instead of base classes, such as "
+                    f"`{hidden.__name__.lower()}: {hidden.__name__}`"
+                )
+                return
 
 
 def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
     for function in _queries(machine):
-        for line, changed in _changes(function):
+        for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
             why = f"is a @query, but changes {changed} on the server that it asks; use @command"
             yield _at(function, line, why)
+    for function in _proposers(machine):
+        for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
+            yield _at(
+                function, line, f"is @on_leader, but changes {changed} on the leader alone; let its command do so"
+            )
     yield from _outside_world(_changing(machine))
 
 
@@ -168,8 +201,8 @@ def code_of(machine: Any) -> str:
     """
     Return a digest of the code of a class's commands; empty if there is no source.
 
-    It covers the methods, except queries, and the functions and constants of the module that they use. Comments and
-    docstrings don't count.
+    It covers the methods that may change the state, and the functions and constants of the module that they use.
+    Comments and docstrings don't count.
     """
     parts: dict[str, str] = {}
     functions = _changing(machine)
@@ -195,8 +228,14 @@ def _changing(machine: type[Machine]) -> list[types.FunctionType]:
     return [
         function
         for _, function in inspect.getmembers(machine, inspect.isfunction)
-        if function.__module__ != Machine.__module__ and (not hasattr(function, "txraft_kind") or is_command(function))
+        if function.__module__ != Machine.__module__
+        and (not hasattr(function, "txraft_kind") or is_command(function))
+        and not (hasattr(function, "txraft_helper") or hasattr(function, "txraft_proposes"))
     ]
+
+
+def _proposers(machine: type[Machine]) -> list[types.FunctionType]:
+    return [each for _, each in inspect.getmembers(machine, inspect.isfunction) if hasattr(each, "txraft_proposes")]
 
 
 def _queries(machine: type[Machine]) -> list[types.FunctionType]:
@@ -276,6 +315,21 @@ def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
             changed = call.func.value if call.func.attr in (CHANGING if call is node else CHANGING_ALONE) else None
         if changed is not None and _is_of_self(changed, function) and ALLOWED not in lines[changed.lineno - 1]:
             yield above + changed.lineno, ast.unparse(changed)
+
+
+def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> Iterator[tuple[int, str]]:
+    """Like `_changes`, for calls such as `self.mails.put(...)`."""
+    methods = layout_of(machine).methods
+    lines, tree, above = _parse(function)
+    for node in ast.walk(tree):
+        if (
+            isinstance(node, ast.Call)
+            and isinstance(node.func, ast.Attribute)
+            and _is_of_self(node.func.value, function)
+        ):
+            method = methods.get(ast.unparse(node.func).partition(".")[2])
+            if method is not None and is_command(method) and ALLOWED not in lines[node.lineno - 1]:
+                yield above + node.lineno, ast.unparse(node.func.value)
 
 
 def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:

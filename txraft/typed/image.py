@@ -167,14 +167,28 @@ class Image:
 
     :param types: the annotations of the attributes.
     :param others: all annotations of the machine.
+    :param parts: these three arguments for each part of the machine. The names of its attributes have its path.
     """
 
-    def __init__(self, machine: type, types: Mapping[str, Any], others: Sequence[Any]) -> None:
+    def __init__(
+        self,
+        machine: type,
+        types: Mapping[str, Any],
+        others: Sequence[Any],
+        parts: Sequence[tuple[type, Mapping[str, Any], Sequence[Any]]] = (),
+    ) -> None:
         self.name = machine.__name__
-        self.types = types
-        declared = classes_in(others)
-        self.classes = {name: Classes(machine, [*classes_in([kind]), *declared]) for name, kind in types.items()}
-        self.labels = {attribute: labels(kind) for attribute, kind in types.items()}
+        self.types: dict[str, Any] = {}
+        self.classes: dict[str, Classes] = {}
+        machines = [(each, own, classes_in(kinds)) for each, own, kinds in [(machine, types, others), *parts]]
+        # An owner may hand its objects to a part, and keep those of the part.
+        shared = [Classes(each, declared) for each, _, declared in machines] if parts else []
+        for each, own, declared in machines:
+            self.types |= own
+            self.classes |= {
+                name: Classes(each, [*classes_in([kind]), *declared], shared) for name, kind in own.items()
+            }
+        self.labels = {attribute: labels(kind) for attribute, kind in self.types.items()}
 
     def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
         """

@@ -2,25 +2,61 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import dataclasses
 import datetime as dt
 import functools
 import inspect
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
-from txraft.typed.encoding import Codec
+from txraft.typed.encoding import Codec, parts_of
+from txraft.typed.generics import Arguments, arguments_of, class_of, substitute
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
 EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 """Default values of attributes. An attribute gets the first one that fits its type."""
+
+OF_ENTRY = ("now", "elapsed", "random")
+"""The attributes that depend on the entry. All parts of a machine share them."""
+_OWNER = "txraft owner"
+"""Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+
+Due = dt.timedelta | dt.datetime | None
+
+
+class _OfEntry(Generic[R]):
+    """Like `functools.cached_property`, but a part takes the value of its owner."""
+
+    def __init__(self, compute: Callable[[Any], R]) -> None:
+        self._compute = compute
+        self.__doc__ = compute.__doc__
+
+    def __get__(self, machine: Machine | None, kind: object = None) -> R:
+        if machine is None:
+            return cast(R, self)
+        attributes, name = machine.__dict__, self._compute.__name__
+        if _OWNER in attributes:
+            return cast(R, getattr(attributes[_OWNER], name))
+        value = attributes[name] = self._compute(machine)
+        return value
+
+
+# Type checkers know that a cached property can be set.
+if typing.TYPE_CHECKING:
+    from functools import cached_property as _of_entry
+else:
+    _of_entry = _OfEntry
 
 
 class Machine:
@@ -29,6 +65,8 @@ class Machine:
 
     Annotated attributes are the replicated state. They start empty, or with the value that the class gives them. A new
     machine is made without arguments. For a test, make one, and call its methods.
+
+    An attribute whose type is a machine is a part, with commands, queries, timers and a version of its own.
 
     The state must depend only on the commands. So a command may use `self.now`, `self.elapsed` and `self.random`, but
     no other clock, no other random numbers and no files.
@@ -45,9 +83,13 @@ class Machine:
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        name_parts(cls)
+
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)
-        vars(machine).update(msgspec.structs.asdict(state_type(cls)()))  # type: ignore[arg-type]
+        _fill(machine, cls, is_part=False)
         return machine
 
     def __enter__(self) -> typing.Self:
@@ -58,6 +100,9 @@ class Machine:
         """Do nothing."""
 
     def __setattr__(self, name: str, value: object) -> None:
+        if name in OF_ENTRY and _OWNER in vars(self):
+            setattr(vars(self)[_OWNER], name, value)
+            return
         if (
             name not in vars(self)
             and name not in ("now", "elapsed", "random", "version", "_position")
@@ -69,7 +114,7 @@ class Machine:
             )
         super().__setattr__(name, value)
 
-    @functools.cached_property
+    @_of_entry
     def now(self) -> dt.datetime:
         """
         The time of the command, in UTC. It is the same on every server, and never decreases.
@@ -78,7 +123,7 @@ class Machine:
         """
         return EPOCH + dt.timedelta(milliseconds=self._position[1])
 
-    @functools.cached_property
+    @_of_entry
     def elapsed(self) -> dt.timedelta:
         """
         How much time has passed in the cluster. Use it for durations, such as that of a lease.
@@ -88,14 +133,17 @@ class Machine:
         """
         return dt.timedelta(milliseconds=self._position[2])
 
-    @functools.cached_property
+    @_of_entry
     def random(self) -> Random:
         """Random numbers that are the same on every server. Each command gets new ones. In a test, you can set it."""
         return Random("{} {}".format(*self._position))
 
-    def wake_at(self) -> dt.timedelta | None:
+    def wake_at(self) -> Due | tuple[Due, ...]:
         """
         Override this to say when there is something to do: return the value of `self.elapsed`, or None for never.
+
+        For a time of day, return a value of `self.now`, which has a time zone. For the earliest of several times,
+        return a tuple.
 
         `wake` is then called at that time, also if no client sends a command. Don't change the state here.
         """
@@ -103,7 +151,7 @@ class Machine:
 
     def wake(self) -> None:
         """
-        Override this to do everything that is due at `self.elapsed`, such as to end leases.
+        Override this to do everything that is due at `self.elapsed` and `self.now`, such as to end leases.
 
         Every server does so at the same place between the commands. Afterwards, `wake_at` must return a later time.
         """
@@ -136,38 +184,238 @@ def _mark(method: Any, kind: str) -> Any:
     return method
 
 
-def attributes_of(machine: type[Machine]) -> dict[str, Any]:
+def helper(method: F) -> F:
     """
-    Return the types of the state's attributes, by name.
+    Make a method of a `Machine` a helper, which runs in the client. It may do anything, such as wait in a loop.
+
+    Its `self` stands in for the machine, and has its commands, queries, helpers and parts. See `txraft.client.Remote`.
+    """
+    vars(method)["txraft_helper"] = True
+    return method
+
+
+def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
+    """
+    Let the leader call a method outside of any command, and append the command `target` with what it returns.
+
+    So the method may use what differs between servers, such as time zone files. It returns the command's arguments as a
+    tuple, or None if there is nothing to do. It must not change the state, and it must be quick: the leader calls it
+    soon after each entry, and at least once a second.
+
+    The command may come late or twice, so it must check that it still applies. Clients can't call it.
+
+    :raises TypeError: `target` isn't a command.
+    """
+    if getattr(target, "txraft_kind", None) != "command":
+        raise TypeError(f"{target!r} isn't a @command; name the command to append, as in @on_leader(add_slots)")
+
+    def mark(method: F) -> F:
+        vars(method)["txraft_proposes"] = target.__name__
+        return method
+
+    return mark
+
+
+def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
+    """
+    Let clients call `check` with the arguments of a command or query before they send it. It may raise an exception.
+
+    Servers never call it. So it may use what differs between them, and the method can't rely on it.
+    """
+
+    def mark(method: F) -> F:
+        vars(method)["txraft_check"] = check
+        return method
+
+    return mark
+
+
+# -- parts
+
+
+def is_machine(kind: Any) -> bool:
+    """Return whether this is a subclass of `Machine`, with type arguments or without."""
+    return isinstance(class_of(kind), type) and issubclass(class_of(kind), Machine)
+
+
+def _is_part(kind: Any) -> bool:
+    # A machine that is also a dataclass has always been plain data in an attribute.
+    return is_machine(kind) and not dataclasses.is_dataclass(class_of(kind))
+
+
+class PartName:
+    """
+    What a class has in the place of a part, such as `Shop.mails`. Clients name methods with it: `Shop.mails.put`.
+
+    It has no `__get__`, so an object reads its part as fast as any other attribute.
+    """
+
+    def __init__(self, owner: type[Machine], path: str, initial: object = None) -> None:
+        # Any plain name could hide a method of the part.
+        self.txraft_owner, self.txraft_path, self.txraft_initial = owner, path, initial
+
+    def __repr__(self) -> str:
+        return f"{self.txraft_owner.__name__}.{self.txraft_path}"
+
+    def __set__(self, machine: Machine, value: object) -> None:
+        raise AttributeError(
+            f"{self} is a part, and can't be replaced; change it with its commands. "
+            "To give it settings, write a value in the class"
+        )
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(("__", "txraft_")):
+            raise AttributeError(name)
+        from txraft.typed.parts import layout_of
+
+        layout, path = layout_of(self.txraft_owner), f"{self.txraft_path}.{name}"
+        if path in layout.parts:
+            return PartName(self.txraft_owner, path)
+        if path not in layout.methods:
+            raise AttributeError(
+                f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
+            )
+        return layout.methods[path]
+
+
+def name_parts(machine: Any) -> None:
+    """Give a class a `PartName` for each part. Do nothing if a type isn't defined yet: the first use repeats this."""
+    with contextlib.suppress(Exception):
+        _name_parts(class_of(machine), part_types(machine))
+
+
+def _name_parts(machine: type[Machine], parts: dict[str, Any]) -> None:
+    for name in parts:
+        value = getattr(machine, name, None)
+        if not isinstance(vars(machine).get(name), PartName) and not hasattr(Machine, name):
+            initial = value.txraft_initial if isinstance(value, PartName) else value
+            setattr(machine, name, PartName(machine, name, initial))
+
+
+def part_types(machine: Any) -> dict[str, Any]:
+    """Return the types of a machine's own parts, by name."""
+    return {name: kind for name, kind in _annotations(machine, arguments_of(machine)).items() if _is_part(kind)}
+
+
+def is_txrafts(machine: type) -> bool:
+    """Return whether txraft ships this class, or a base class of it other than `Machine`."""
+    return any(each.__module__.startswith("txraft.parts") for each in machine.__mro__)
+
+
+def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
+    """
+    Return the type arguments that count for a machine, by the class that has the type variables.
+
+    Before there were parts, a type variable meant `Any`, even in `class Names(Box[str])`. The tags of calls depend on
+    that, so it stays so for each machine that could be served then.
+    """
+    is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
+    return arguments_of(machine) if is_new else {}
+
+
+def make(machine: Any, is_part: bool = False) -> Machine:
+    """Return a new object of a class, or of one with type arguments."""
+    if isinstance(machine, type) and not is_part:
+        return cast(Machine, machine())
+    made: Any = object.__new__(class_of(machine))
+    _fill(made, machine, is_part)
+    made.__init__()
+    return cast(Machine, made)
+
+
+def _fill(made: Machine, machine: Any, is_part: bool) -> None:
+    """Give a new object its initial state."""
+    vars(made).update(msgspec.structs.asdict(state_type(machine, is_part)()))
+    for name, kind in _checked_parts(machine).items():
+        initial = getattr(type(made), name).txraft_initial
+        part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
+        for each in OF_ENTRY:
+            vars(part).pop(each, None)
+        vars(part)[_OWNER] = made
+
+
+@functools.cache
+def _checked_parts(machine: Any) -> dict[str, Any]:
+    """Like `part_types`. :raises TypeError: an attribute can't be a part."""
+    owner, parts = class_of(machine), part_types(machine)
+    _name_parts(owner, parts)
+    for name, kind in parts.items():
+        if hasattr(Machine, name):
+            raise TypeError(f"{owner.__name__}.{name}: every Machine has an attribute of this name; choose another one")
+        initial = getattr(owner, name).txraft_initial
+        if initial is not None and type(initial) is not class_of(kind):
+            wanted = class_of(kind).__name__
+            raise TypeError(
+                f"{owner.__name__}.{name} has the type {wanted}, but the value {initial!r}; "
+                f"write `= {wanted}(...)` or no value, or change the type"
+            )
+        if _contains(kind, owner, set()):
+            raise TypeError(f"{owner.__name__}.{name}: a machine can't be a part of itself; use a dataclass")
+    return parts
+
+
+def _contains(machine: Any, wanted: type, seen: set[type]) -> bool:
+    if class_of(machine) in seen:
+        return False
+    seen.add(class_of(machine))
+    return class_of(machine) is wanted or any(_contains(each, wanted, seen) for each in part_types(machine).values())
+
+
+# -- state
+
+
+def attributes_of(machine: Any, is_part: bool = False) -> dict[str, Any]:
+    """
+    Return the types of the state's attributes, by name. Parts aren't among them.
 
     :raises TypeError: a type isn't defined.
     """
+    annotations = _annotations(machine, type_arguments(machine, is_part))
+    return {name: kind for name, kind in annotations.items() if not _is_part(kind)}
+
+
+def _annotations(machine: Any, arguments: dict[type, Arguments]) -> dict[str, Any]:
+    machine = class_of(machine)
     try:
         annotations = typing.get_type_hints(machine, include_extras=True)
     except NameError as error:
         raise TypeError(f"{machine.__name__}: {error}") from None
+    declaring = {name: each for each in reversed(machine.__mro__) for name in inspect.get_annotations(each)}
     return {
-        name: kind
+        name: substitute(kind, arguments.get(declaring[name], {}))
         for name, kind in annotations.items()
         if name not in Machine.__annotations__ and typing.ClassVar not in (kind, typing.get_origin(kind))
     }
 
 
 @functools.cache
-def state_type(machine: type[Machine]) -> type[msgspec.Struct]:
+def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
     """
     Return a type with the state's attributes as fields. Without arguments, it makes the initial state.
 
     :raises TypeError: an attribute can't be encoded, or has no default. The message names it.
     """
-    _require_types(machine)
+    owner = class_of(machine)
+    _require_types(owner)
     fields = []
-    for name, kind in attributes_of(machine).items():
+    for name, kind in attributes_of(machine, is_part).items():
         try:
-            fields.append((name, kind, msgspec.field(default_factory=_default(machine, name, kind))))
+            _require_no_part(kind)
+            fields.append((name, kind, msgspec.field(default_factory=_default(owner, name, kind))))
         except (TypeError, ValueError) as error:
-            raise TypeError(f"{machine.__name__}.{name}: {error}") from None
-    return msgspec.defstruct(machine.__name__, fields)
+            raise TypeError(f"{owner.__name__}.{name}: {error}") from None
+    return msgspec.defstruct(owner.__name__, fields)
+
+
+def _require_no_part(kind: Any) -> None:
+    """:raises TypeError: there is a machine inside of this type, as in `dict[str, Jobs]` or `Jobs | None`."""
+    for each in parts_of(kind):
+        if _is_part(getattr(each, "cls", None)):
+            name = class_of(cast(Any, each).cls).__name__
+            raise TypeError(
+                f"{name} is a machine, so it can't be optional or inside of another type; "
+                f"give each part an attribute of its own, such as `{name.lower()}: {name}`"
+            )
 
 
 def _require_types(machine: type[Machine]) -> None:
@@ -179,6 +427,22 @@ def _require_types(machine: type[Machine]) -> None:
                 f"{machine.__name__}.{name} has no type, so it isn't part of the state; write its type, such as "
                 f"`{name}: dict[str, int]`, or `{name}: ClassVar = ...` if it is a constant"
             )
+    for name, value in untyped_parts(machine):
+        # Other machines may be there in classes that were served before there were parts. `doubts` warns of them.
+        if is_txrafts(type(value)):
+            raise TypeError(why_untyped(machine, name, value))
+
+
+def untyped_parts(machine: type[Machine]) -> Iterator[tuple[str, Machine]]:
+    """Yield the name and the value of each attribute that looks like a part, but has no type."""
+    declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
+    found = inspect.getmembers(machine, lambda value: _is_part(type(value)))
+    return ((name, value) for name, value in found if name not in declared and not name.isupper())
+
+
+def why_untyped(machine: type[Machine], name: str, value: Machine) -> str:
+    """Return the message for one of `untyped_parts`."""
+    return f"{machine.__name__}.{name} has no type, so it isn't a part; write `{name}: {type(value).__name__} = ...`"
 
 
 def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], object]:

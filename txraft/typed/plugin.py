@@ -13,8 +13,10 @@ from txraft.errors import ConfigError, MachineError
 from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin
 from txraft.typed.calls import is_command
 from txraft.typed.determinism import doubts
+from txraft.typed.generics import class_of
 from txraft.typed.invented import invent_call
 from txraft.typed.machine import Machine
+from txraft.typed.parts import layout_of
 from txraft.typed.records import classes_in
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import methods_of, types_of
@@ -30,11 +32,10 @@ class TypedPlugin:
 
     def __init__(self, machine: type[Machine]) -> None:
         """:raises ConfigError: the class can't be served. The message says why."""
+        kind = class_of(machine)
         self.name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", machine.__name__).lower()
-        self.description = (inspect.getdoc(machine) or f"{machine.__module__}:{machine.__qualname__}").splitlines()[0]
-        self.version = machine.version
+        self.description = (inspect.getdoc(kind) or f"{kind.__module__}:{kind.__qualname__}").splitlines()[0]
         self.machine = machine
-        self._methods = methods_of(machine)
         if self.name == "kv":
             raise ConfigError(f"{machine.__name__} has the name of txraft's key-value store; rename the class")
         try:
@@ -42,6 +43,10 @@ class TypedPlugin:
         except Exception as error:
             # The machine's own `__init__` may raise anything.
             raise ConfigError(f"{machine.__name__} can't be served: {error}") from error
+        self._methods = methods_of(machine)
+        # See `IMachineWithParts`.
+        parts = [f",{path}={part.machine.version}" for path, part in sorted(layout_of(machine).parts.items()) if path]
+        self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 
     def build(self, options: dict[str, str]) -> IStateMachine:
         if options:
@@ -74,4 +79,5 @@ class TypedPlugin:
         if machine.bug is not None:
             error, lines = machine.bug
             raise MachineError(", ".join([f"{type(error).__name__}: {error}", *lines]))
-        machine.machine.check()
+        for part in machine.parts.values():
+            part.check()

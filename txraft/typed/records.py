@@ -52,9 +52,11 @@ class Classes:
     The classes whose objects an attribute can have in a snapshot.
 
     :param declared: those in the machine's annotations, the attribute's own first. Of equal names, the first wins.
+    :param others: those of the other parts of the machine. They come last, so a new part changes no name.
     """
 
-    def __init__(self, machine: type, declared: Sequence[type]) -> None:
+    def __init__(self, machine: type, declared: Sequence[type], others: Sequence[Classes] = ()) -> None:
+        self._others = others
         spaces = [vars(machine), *(each.__globals__ for _, each in inspect.getmembers(machine, inspect.isfunction))]
         modules = [sys.modules.get(each.__module__) for each in (*machine.__mro__, *declared)]
         self._spaces = [*{id(each): each for each in (*spaces, *map(vars, filter(None, modules)))}.values()]
@@ -79,6 +81,7 @@ class Classes:
         if not self._found.get((family, name)):
             values = (*self._declared, *(each for space in self._spaces for each in [*space.values()]))
             kinds = dict.fromkeys(each for each in values if issubclass(type(each), type) and each.__name__ == name)
+            kinds |= dict.fromkeys(each for other in self._others for each in other._named(family, name))
             self._found[family, name] = [kind for kind in kinds if family_of(kind) == family]
         return self._found[family, name]
 

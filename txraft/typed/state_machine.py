@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +19,9 @@ from txraft.errors import WrongVersion
 from txraft.interfaces import (
     IComparedMachine,
     ILeveledMachine,
+    IMachineWithParts,
     IPreparedRestore,
+    IProposingMachine,
     IRestoring,
     IStateMachine,
     IStreamedSnapshot,
@@ -29,31 +30,45 @@ from txraft.interfaces import (
 from txraft.typed.calls import (
     Signature,
     call_type,
+    encode_call,
     encode_error,
     encode_result,
+    error_in,
     lines_of,
+    name_of_call,
     require_flat,
     signature_of,
     unwrap,
 )
+from txraft.typed.determinism import lost_timers
 from txraft.typed.digest import METHOD, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
-from txraft.typed.machine import Machine, attributes_of
+from txraft.typed.machine import OF_ENTRY, Machine, make
 from txraft.typed.narrowing import METHODS
+from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in
+from txraft.typed.timers import due_ms, waking_order
 from txraft.typed.versions import (
+    FROM_LEADER,
+    PART,
     UPGRADE,
     InForce,
+    Schema,
     Upgrade,
     follow,
-    methods_of,
-    require_compatible,
+    require_all_compatible,
     schema_of,
-    types_of,
+    types_in,
     upgrades,
 )
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError)
+
+PROPOSAL_PAUSE_MS = 50
+"""The least time between two commands of `on_leader` methods."""
+PROPOSAL_RETRY_MS = 1000
+"""After this time, these methods are called although no entry has come, and the same command may be appended again."""
+MAX_PROPOSAL_BYTES = 64 << 10
 
 
 class _Tag(msgspec.Struct, array_like=True):
@@ -62,11 +77,16 @@ class _Tag(msgspec.Struct, array_like=True):
     tag: str
 
 
+class _NoCall(msgspec.Struct, array_like=True, tag=""):
+    """Stands for the calls of a machine that has none."""
+
+
 _tags = Codec(_Tag)
 _heads = Codec(tuple[int, int, int, InForce | None])
 
 
 @implementer(IStateMachine, IComparedMachine, ITimedStateMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
+@implementer(IMachineWithParts, IProposingMachine)
 class TypedStateMachine:
     """
     A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls`.
@@ -74,24 +94,47 @@ class TypedStateMachine:
     The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
 
     :ivar machine: the user's machine.
+    :ivar parts: that machine, and its parts that are in force, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
     :ivar upgrade: see `IVersionedMachine`.
     """
 
     _log = Logger()
+    _calls: Codec
+    _leader_calls: Codec
 
     def __init__(self, machine: type[Machine]) -> None:
         """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
-        self.machine = machine()
+        self.machine = make(machine)
         self.bug: tuple[Exception, list[str]] | None = None
-        self._failing: set[str] = set()
-        if not methods_of(machine):
-            raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
+        self._failing: set[object] = set()
         self._class = machine
-        self._own = schema_of(machine)
+        self._name = machine.__name__
+        self._layout = layout_of(machine)
+        if not self._layout.methods:
+            raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
+        self._own = {path: schema_of(machine, path) for path in self._layout.parts}
+        self._objects = parts_in(self.machine)
         self._image = _image_of(cast(Any, machine))
+        # When the `on_leader` methods were last asked, and after which entry. When each command was last returned.
+        self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
+        self._proposed: dict[str, tuple[int, bytes]] = {}
         self._follow(None)
+        if self._layout.is_new:
+            self._require_sound()
+
+    def _require_sound(self) -> None:
+        """Refuse what is only a warning for a machine that an earlier release could serve. :raises TypeError:"""
+        entry = upgrades.decode(cast(bytes, self.upgrade)[1:])
+        for path, each in {"": entry, **entry.parts}.items():
+            part = self._layout.parts[path]
+            for why in lost_timers(part.machine):
+                raise TypeError(why)
+            try:
+                self._initial_values(part, each)
+            except ValueError as error:
+                raise TypeError(f"the initial state of {part.title} doesn't fit its types: {error}") from None
 
     # -- commands and queries
 
@@ -109,7 +152,7 @@ class TypedStateMachine:
             attributes["_position"] = index, time_ms, elapsed_ms
             # A slice takes half as long as `startswith`.
             if call[:1] == UPGRADE:
-                outcomes.append(self._upgrade(upgrades.decode(call[1:])))
+                outcomes.append(self._apply_own(call))
             elif self._in_force is None:
                 raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
             else:
@@ -121,8 +164,7 @@ class TypedStateMachine:
         return self._carry_out(request, False)
 
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False) -> bytes:
-        machine = self.machine
-        attributes = machine.__dict__
+        attributes = self.machine.__dict__
         # Most commands use none of them, and this is faster than to remove what isn't there.
         if "now" in attributes or "elapsed" in attributes or "random" in attributes:
             self._forget_entry()
@@ -138,7 +180,7 @@ class TypedStateMachine:
                 return self._carry_out(inner, as_command, True)
             return self._refuse(data, error, is_unwrapped)
         try:
-            method, about = self._methods[type(call)]
+            method, machine, about = self._methods[type(call)]
             if about.is_command is not as_command:
                 raise TypeError(f"{method.__qualname__} is a {'query' if as_command else 'command'}")
             values = astuple(call)
@@ -146,7 +188,7 @@ class TypedStateMachine:
                 return encode_result(about, method(machine, *values), self._is_current)
             split = len(about.names) - len(about.keywords)
             named = dict(zip(about.keywords, values[split:], strict=False))
-            return encode_result(about, method(self.machine, *values[:split], **named), self._is_current)
+            return encode_result(about, method(machine, *values[:split], **named), self._is_current)
         except (MemoryError, RecursionError):
             # These depend on the server. Another one may have carried out the command.
             raise
@@ -166,39 +208,61 @@ class TypedStateMachine:
             tag = ""
         if "/" not in tag or tag in self._tags:
             return encode_error(error.with_traceback(None), self._is_current)
-        name, version = self._class.__name__, self.machine.version
-        call = f"{name}.{tag.partition('/')[0]}"
-        return f"?the cluster uses version {version} of {name}, which doesn't have this {call}".encode()
+        method = tag.partition("/")[0]
+        path = method.rpartition(".")[0]
+        if path not in self.parts:
+            path = ""
+        name, version = full_name(self._name, path).rstrip("."), self.parts[path].version
+        return f"?the cluster uses version {version} of {name}, which doesn't have this {self._name}.{method}".encode()
+
+    def method_of(self, call: bytes) -> Callable[..., Any]:
+        """Return the command or query that an entry or a request is for."""
+        path, _, name = name_of_call(call.removeprefix(FROM_LEADER)).rpartition(".")
+        return self._layout.parts[path].methods[name]
 
     def _forget_entry(self) -> None:
         """Let the machine compute its time and its random numbers anew."""
-        for name in ("now", "elapsed", "random"):
+        for name in OF_ENTRY:
             vars(self.machine).pop(name, None)
 
     def metrics(self) -> Mapping[str, float]:
-        """Return what the machine's own method `metrics` returns. A query of that name doesn't count."""
-        method = getattr(self._class, "metrics", None)
-        return dict(method(self.machine)) if inspect.isfunction(method) and not hasattr(method, "txraft_kind") else {}
+        """Return what the methods `metrics` of the machine and its parts return. A query of that name doesn't count."""
+        found: dict[str, float] = {}
+        for path, part in self.parts.items():
+            method = getattr(type(part), "metrics", None)
+            if inspect.isfunction(method) and not hasattr(method, "txraft_kind"):
+                prefix = full_name(path, "").replace(".", "_")
+                found |= {f"{prefix}{name}" if path else name: value for name, value in dict(method(part)).items()}
+        return found
 
     # -- timers
 
     @property
     def next_timer_ms(self) -> int | None:
         """See `ITimedStateMachine`."""
-        if self._in_force is None or not self._in_force.schema.wakes:
-            return None
-        due_ms: int | None = self._attempt(self.machine.wake_at, _in_ms)
-        return due_ms
+        earliest = None
+        for part in self._waking:
+            due: int | None = self._attempt(part.wake_at, self._in_ms)
+            if due is not None and (earliest is None or due < earliest):
+                earliest = due
+        return earliest
+
+    def _in_ms(self, due: Any) -> int | None:
+        _, time_ms, elapsed_ms = self.machine._position
+        return due_ms(due, time_ms if self._is_current else None, elapsed_ms)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`."""
         self.machine._position = index, time_ms, elapsed_ms
         self._forget_entry()
-        due_ms = self.next_timer_ms
-        if due_ms is not None and due_ms <= elapsed_ms:
-            # Not those of the command at this index.
-            self.machine.random = Random(f"wake {index} {time_ms}")
-            self._attempt(self.machine.wake)
+        has_woken = False
+        for part in self._waking:
+            due = self._attempt(part.wake_at, self._in_ms)
+            if due is not None and due <= elapsed_ms:
+                if not has_woken:
+                    # Not those of the command at this index.
+                    self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
+                self._attempt(part.wake)
 
     def _attempt(self, method: Callable[[], Any], convert: Callable[[Any], Any] = lambda result: result) -> Any:
         """
@@ -207,19 +271,57 @@ class TypedStateMachine:
         If that raises an exception, return None. The log has the exception once until the method works again, since
         the leader calls `wake_at` at each tick.
         """
-        name = method.__qualname__
         try:
             result = convert(method())
         except (MemoryError, RecursionError):
             raise
         except Exception as error:
             self.bug = error, lines_of(error)
-            if name not in self._failing:
-                self._failing.add(name)
-                self._log.failure("{method} raised an exception", method=name)
+            if method not in self._failing:
+                self._failing.add(method)
+                self._log.failure("{method} raised an exception", method=method.__qualname__)
             return None
-        self._failing.discard(name)
+        self._failing.discard(method)
         return result
+
+    # -- commands of the leader
+
+    def next_command(self, elapsed_ms: int) -> bytes | None:
+        """See `IProposingMachine`."""
+        if not self._proposers:
+            return None
+        asked_ms, position = self._asked
+        if position == self.machine._position and 0 <= elapsed_ms - asked_ms < PROPOSAL_RETRY_MS:
+            return None
+        if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):
+            return None
+        self._asked = elapsed_ms, self.machine._position
+        self._forget_entry()
+        # The method that has waited longest comes first, so a busy one doesn't keep the others from their turn.
+        for name in sorted(self._proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
+            proposer, target = self._proposers[name]
+            command: bytes | None = self._attempt(proposer, functools.partial(_leader_entry, target))
+            last_ms, last = self._proposed.get(name, (0, b""))
+            if command is not None and not (command == last and 0 <= elapsed_ms - last_ms < PROPOSAL_RETRY_MS):
+                self._proposed[name] = elapsed_ms, command
+                return command
+        return None
+
+    def _apply_own(self, entry: bytes) -> bytes:
+        """Apply an entry that no client has sent."""
+        if not entry.startswith(FROM_LEADER):
+            return self._upgrade(upgrades.decode(entry[1:]))
+        call = entry[len(FROM_LEADER) :]
+        of_clients, self._calls = self._calls, self._leader_calls
+        try:
+            outcome = self._carry_out(call, True)
+        finally:
+            self._calls = of_clients
+        if outcome[:1] == b"!":
+            # No client gets this outcome.
+            name = self.method_of(call).__qualname__
+            self._log.warn("the leader's command {name} raised {error}", name=name, error=error_in(outcome))
+        return outcome
 
     # -- versions
 
@@ -228,10 +330,17 @@ class TypedStateMachine:
         """See `IVersionedMachine`."""
         return self._in_force.schema.version if self._in_force else 0
 
+    @property
+    def parts_in_force(self) -> dict[str, int]:
+        """See `IMachineWithParts`."""
+        return {path: schema.version for path, schema in self._schemas.items() if path}
+
     def methods_in_force(self) -> bytes:
         """Return the methods of the version in force, for `txraft.typed.narrowing`."""
-        methods = self._in_force.schema.methods if self._in_force else {}
-        return METHODS.encode(methods)
+        schemas = self._schemas.items()
+        return METHODS.encode(
+            {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
+        )
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
         """See `ILeveledMachine`."""
@@ -244,73 +353,115 @@ class TypedStateMachine:
         return self._upgrades[level, is_version_due]
 
     def _upgrade(self, entry: Upgrade) -> bytes:
-        """Put a version in force."""
+        """Put the versions of the machine and its parts in force."""
+        entries, before = {"": entry, **entry.parts}, self._versions()
         # Else another leader has done it already.
-        if entry.after == self.version_in_force:
-            require_compatible(self._class.__name__, self._own, entry.schema)
-            added = Codec(self._attributes(self._added(entry.schema.attributes))).decode_exactly(entry.state)
-            vars(self.machine).update(msgspec.structs.asdict(added))
-            self._follow(follow(self._in_force, entry.schema, entry.level))
-            if entry.after != self.version_in_force:
-                name = self._class.__name__
-                self._log.info("version {version} of {name} is in force", version=self.version_in_force, name=name)
+        if {path: each.after for path, each in entries.items() if each.after} == before:
+            require_all_compatible(self._name, self._own, {path: each.schema for path, each in entries.items()})
+            for path, each in entries.items():
+                vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
+            parts = {path: each.schema for path, each in entry.parts.items()}
+            self._follow(follow(self._in_force, entry.schema, entry.level, parts))
+            for path, version in self._versions().items():
+                if version != before.get(path):
+                    name = self._layout.parts[path].title
+                    self._log.info("version {version} of {name} is in force", version=version, name=name)
         return b""
 
+    def _versions(self) -> dict[str, int]:
+        return {path: schema.version for path, schema in self._schemas.items()}
+
+    def _initial_values(self, part: Part, entry: Upgrade) -> dict[str, Any]:
+        added = Codec(_struct(part, self._added(part, entry.schema))).decode_exactly(entry.state)
+        return msgspec.structs.asdict(added)
+
     def _follow(self, in_force: InForce | None) -> None:
-        """Do what this version does from now on. None: there is none yet, so queries are those of the class."""
+        """Do what these versions do from now on. None: there are none yet, so queries are those of the class."""
         self._in_force = in_force
-        now = in_force or follow(None, self._own)
-        self._tags = frozenset(now.calls)
-        self._methods: dict[type, tuple[Callable[..., Any], Signature]] = {}
-        for tag in now.calls:
-            method = getattr(self._class, tag.partition("/")[0])
-            about = signature_of(method)
-            self._methods[call_type(tag, about.names, about.types)] = method, about
-        self._calls = Codec(Union[tuple(self._methods)])  # noqa: UP007
-        self._is_current = now.level >= Level.V0_3
+        self._schemas = in_force.schemas if in_force else {}
+        now = in_force or follow(None, self._own[""], parts={path: each for path, each in self._own.items() if path})
+        self._is_current = now.level >= Level.V0_3 or (in_force is None and self._layout.is_new)
+        self.parts = {path: self._objects[path] for path in now.schemas}
+        for path, schema in now.schemas.items():
+            self.parts[path].version = schema.version
+        self._waking = [self.parts[path] for path in waking_order(self._schemas) if self._schemas[path].wakes]
+        self._follow_calls(now)
         self._upgrades: dict[tuple[int, bool], bytes] = {}
-        self.machine.version = now.schema.version
-        is_own = in_force is not None and now.schema.version == self._own.version
+        is_own = self._versions() == {path: schema.version for path, schema in self._own.items()}
         self.upgrade = None if is_own else self._make_upgrade(CURRENT, True)
-        if is_own and now.schema.digest and self._own.digest not in ("", now.schema.digest):
-            self._log.warn(
-                "the code of {name} has changed, and its version is still {version}. If a command now does something "
-                "else, the data of the servers will differ. Then undo the change, and see docs/typed-machine.md#change-"
-                "the-class",
-                name=self._class.__name__,
-                version=self._own.version,
-            )
+        for path, own in self._own.items() if is_own else ():
+            if self._schemas[path].digest and own.digest not in ("", self._schemas[path].digest):
+                self._log.warn(
+                    "the code of {name} has changed, and its version is still {version}. If a command now does "
+                    "something else, the data of the servers will differ. Then undo the change, and see "
+                    "docs/typed-machine.md#change-the-class",
+                    name=self._layout.parts[path].title,
+                    version=own.version,
+                )
+
+    def _follow_calls(self, now: InForce) -> None:
+        self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
+        self._methods: dict[type, tuple[Callable[..., Any], Machine, Signature]] = {}
+        of_clients: list[type] = []
+        of_leader: list[type] = []
+        for tag in now.calls:
+            path, _, name = tag.partition("/")[0].rpartition(".")
+            method = self._layout.parts[path].methods[name]
+            about = signature_of(method)
+            kind = call_type(tag, about.names, about.types)
+            self._methods[kind] = original(method), self.parts[path], about
+            (of_clients if tag in self._tags else of_leader).append(kind)
+        self._calls = Codec(Union[tuple(of_clients)])  # noqa: UP007
+        self._leader_calls = Codec(Union[tuple(of_leader or [_NoCall])])  # noqa: UP007
+        self._proposers = {
+            part.full(name): (getattr(self.parts[path], name), part.methods[target])
+            for path, part in self._layout.parts.items()
+            for name, target in part.proposers.items()
+            if path in self._schemas and target in self._schemas[path].methods
+        }
 
     def _make_upgrade(self, level: int, with_version: bool) -> bytes:
-        schema = self._own if with_version or self._in_force is None else self._in_force.schema
-        new, added = self._class(), self._added(schema.attributes)
-        codec = Codec(self._attributes(added))
-        state = (codec.encode_exactly if level >= Level.V0_3 else codec.encode)(
-            {name: getattr(new, name) for name in added}
-        )
-        return UPGRADE + upgrades.encode(Upgrade(self.version_in_force, schema, state, int(level)))
+        schemas = self._own if with_version or self._in_force is None else self._schemas
+        if self._layout.is_new and schemas is self._own:
+            # No server of an earlier release can follow this entry anyway.
+            level = max(level, Level.V0_3)
+        new, before, entries = parts_in(make(self._class)), self._versions(), {}
+        for path, schema in schemas.items():
+            part = self._layout.parts[path]
+            added = self._added(part, schema)
+            codec = Codec(_struct(part, added))
+            encode = codec.encode_exactly if level >= Level.V0_3 else codec.encode
+            entries[path] = Upgrade(
+                before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
+            )
+        root = entries.pop("")
+        return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries))
 
-    def _added(self, names: Any) -> list[str]:
-        """Return those of these attributes that the version in force doesn't have."""
-        known = self._in_force.schema.attributes if self._in_force else ()
-        return [name for name in names if name not in known]
+    def _added(self, part: Part, schema: Schema) -> list[str]:
+        """Return the attributes of this schema that the version in force doesn't have."""
+        known = self._schemas[part.path].attributes if part.path in self._schemas else ()
+        return [name for name, kind in schema.attributes.items() if name not in known and kind != PART]
 
-    def _attributes(self, names: Sequence[str]) -> type[msgspec.Struct]:
-        """Return a type for values of these attributes."""
-        types = attributes_of(self._class)
-        return msgspec.defstruct(self._class.__name__, [(name, exact(types[name])) for name in names])
+    def _state(self, schemas: Mapping[str, Schema]) -> dict[str, object]:
+        """Return the attributes that these schemas have, by their names with the path."""
+        return {
+            full_name(path, name): getattr(self._objects[path], name)
+            for path, schema in schemas.items()
+            for name, kind in schema.attributes.items()
+            if kind != PART
+        }
 
     # -- comparing replicas
 
     @property
     def digest_method(self) -> str:
         """See `IComparedMachine`. A later class may have more fields, even before its version is in force."""
-        return f"{METHOD}, version {self._own.version}"
+        parts = "".join(f", {path} {schema.version}" for path, schema in sorted(self._own.items()) if path)
+        return f"{METHOD}, version {self._own[''].version}{parts}"
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """See `IComparedMachine`."""
-        attributes = self._in_force.schema.attributes if self._in_force else ()
-        return {name: digest_of(getattr(self.machine, name), progress) for name in attributes}
+        return {name: digest_of(value, progress) for name, value in self._state(self._schemas).items()}
 
     # -- snapshots
 
@@ -324,8 +475,7 @@ class TypedStateMachine:
 
         :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
-        schema = self._in_force.schema if self._in_force else self._own
-        state = {name: getattr(self.machine, name) for name in schema.attributes}
+        state = self._state(self._schemas or self._own)
         head = _heads.encode((*self.machine._position, self._in_force))
         return chain([head], self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
 
@@ -340,12 +490,12 @@ class TypedStateMachine:
                     self._checked({name: value})
                 except ValueError as error:
                     advice = "Or upgrade txraft on all servers"
-                    raise ValueError(f"{self._class.__name__}.{name} has {error}. {advice}") from None
+                    raise ValueError(f"{self._name}.{name} has {error}. {advice}") from None
             raise
         yield from (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
 
     def _checked(self, state: dict[str, object]) -> bytes:
-        codec = StateCodec(self._attributes([*state]))
+        codec = StateCodec(_struct(self._layout.parts[""], [*state]))
         try:
             data = codec.encode(state)
             change = change_in([*state.values()], [*astuple(codec.decode(data))])
@@ -393,9 +543,10 @@ class _Restoring:
     def _begin(self, head: tuple[int, int, int, InForce | None]) -> None:
         replica, in_force = self._replica, head[3]
         if in_force is not None:
-            require_compatible(replica._class.__name__, replica._own, in_force.schema)
+            require_all_compatible(replica._name, replica._own, in_force.schemas)
             if in_force.level >= Level.V0_3:
-                self._reader = Reader(replica._image, is_upgrade=in_force.schema.version < replica._own.version)
+                is_upgrade = any(each.version < replica._own[path].version for path, each in in_force.schemas.items())
+                self._reader = Reader(replica._image, is_upgrade)
         self._head = head
 
     def finish(self) -> None:
@@ -404,9 +555,11 @@ class _Restoring:
             raise ValueError("the snapshot is empty")
         replica, in_force = self._replica, self._head[3]
         if self._reader is not None:
-            vars(replica.machine).update(self._reader.finish())
+            for key, value in self._reader.finish().items():
+                path, _, name = key.rpartition(".")
+                vars(replica._objects[path])[name] = value
         elif in_force is not None:
-            codec = StateCodec(replica._attributes([*in_force.schema.attributes]))
+            codec = StateCodec(_struct(replica._layout.parts[""], [*in_force.schema.attributes]))
             vars(replica.machine).update(msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2))))
         replica._follow(in_force)
         replica.machine._position = self._head[:3]
@@ -422,13 +575,27 @@ def is_typed_snapshot(first_chunk: bytes) -> bool:
 
 @functools.cache
 def _image_of(machine: Any) -> Image:
-    return Image(machine, attributes_of(machine), types_of(machine))
+    root, *parts = [
+        (part.machine, {part.full(name): kind for name, kind in part.attributes.items()}, types_in(part))
+        for part in layout_of(machine).parts.values()
+    ]
+    return Image(*root, parts)
 
 
-def _in_ms(due: Any) -> int | None:
-    """Return what `wake_at` returned in ms, rounded up."""
-    if due is None:
+def _struct(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:
+    """Return a type for values of these attributes."""
+    return msgspec.defstruct(part.machine.__name__, [(name, exact(part.attributes[name])) for name in names])
+
+
+def _leader_entry(target: Callable[..., Any], arguments: object) -> bytes | None:
+    """Return the entry for what an `on_leader` method has returned."""
+    if arguments is None:
         return None
-    if not isinstance(due, dt.timedelta):
-        raise TypeError(f"wake_at returned {due!r}; return a timedelta, such as a value of self.elapsed, or None")
-    return -(-due // dt.timedelta(milliseconds=1))
+    if not isinstance(arguments, tuple):
+        raise TypeError(f"return the arguments of {target.__qualname__} as a tuple, or None; not {shown(arguments)}")
+    call = encode_call(target, arguments, {})
+    if len(call) > MAX_PROPOSAL_BYTES:
+        raise ValueError(
+            f"the arguments of {target.__qualname__} have {len(call)} bytes; use at most {MAX_PROPOSAL_BYTES}"
+        )
+    return FROM_LEADER + call

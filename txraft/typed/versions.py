@@ -4,12 +4,15 @@ What a version of a machine looks like, and whether it can replace another one.
 The version in force is part of the replicated state. All servers change it at the same entry of the log, when each of
 them has the new class. Until then, a server with the new class does what the old one does: it refuses calls that the
 version in force doesn't have, and its new attributes don't count.
+
+Each part of a machine has a version and a schema of its own. In its owner's schema, it is an attribute of the type
+`PART`. So a server whose class lacks the part stops, also if its release knows nothing of parts. One entry puts the
+versions of all parts in force.
 """
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 import msgspec
@@ -20,11 +23,17 @@ from txraft.errors import WrongVersion
 from txraft.typed.calls import Parameter, is_command, signature_of, tags_of
 from txraft.typed.determinism import code_of
 from txraft.typed.encoding import Codec, parts_of
-from txraft.typed.machine import Machine, attributes_of
+from txraft.typed.machine import Machine
+from txraft.typed.parts import Part, full_name, layout_of
+from txraft.typed.parts import methods_of as methods_of
 from txraft.typed.types import Description, describe, reads, show
 
 UPGRADE = b"\xc0"
-"""The first byte of an entry that puts a version in force. No call begins with it."""
+"""The first byte of an entry that puts a version in force. No call begins with it, and clients may not send it."""
+FROM_LEADER = UPGRADE * 2
+"""How an entry begins that has a call of an `on_leader` method's command. The call follows."""
+
+PART = "part"
 
 
 class Method(msgspec.Struct, frozen=True, array_like=True):
@@ -60,12 +69,15 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar state: initial values of the attributes that the version before lacks. So they are equal on all servers, even
         if a later class has other ones.
     :ivar level: the `Level` that all members have. An entry that only raises it repeats the version in force.
+    :ivar parts: the same for each part, by path, also for parts of parts. Their own `level` and `parts` are left out.
+        The entry has no effect if the `after` of any of them isn't in force.
     """
 
     after: int
     schema: Schema
     state: bytes
     level: int = Level.V0_2.value
+    parts: dict[str, Upgrade] = {}
 
 
 class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -75,43 +87,49 @@ class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar calls: the tags of the calls that it carries out, see `txraft.typed.calls`. Those of earlier versions are
         included, because old clients still use them.
     :ivar level: the `Level` of calls, outcomes and snapshots.
+    :ivar parts: the schema of each part, by path. Their calls are in `calls`.
     """
 
     schema: Schema
     calls: list[str]
     level: int = Level.V0_2.value
+    parts: dict[str, Schema] = {}
+
+    @property
+    def schemas(self) -> dict[str, Schema]:
+        """The schemas of the root and of all parts, by path."""
+        return {"": self.schema, **self.parts}
 
 
 upgrades = Codec(Upgrade)
 _any = Codec(Any)
 
 
-def methods_of(machine: type[Machine]) -> list[Callable[..., Any]]:
-    """Return the commands and queries of a machine, sorted by name."""
-    return [method for _, method in inspect.getmembers(machine) if hasattr(method, "txraft_kind")]
-
-
-def schema_of(machine: type[Machine]) -> Schema:
+def schema_of(machine: Any, path: str = "") -> Schema:
     """
-    Return the schema of a class.
+    Return the schema of a class, or that of one of its parts.
 
     :raises TypeError: a method or an attribute has a type that can't be encoded, or the version isn't a number.
     """
-    if type(machine.version) is not int or machine.version < 1:
-        raise TypeError(f"{machine.__name__}.version is {machine.version!r}; use a whole number from 1 on")
-    methods = {
-        method.__name__: Method(is_command(method), signature_of(method).parameters) for method in methods_of(machine)
-    }
-    attributes = {name: describe(kind) for name, kind in attributes_of(machine).items()}
-    constants = _constants(types_of(machine))
-    wakes = machine.wake is not Machine.wake
-    return Schema(machine.version, methods, attributes, wakes, code_of(cast(Any, machine)), constants)
+    part = layout_of(machine).parts[path]
+    version = part.machine.version
+    if type(version) is not int or version < 1:
+        raise TypeError(f"{part.machine.__name__}.version is {version!r}; use a whole number from 1 on")
+    methods = {name: Method(is_command(each), signature_of(each).parameters) for name, each in part.methods.items()}
+    attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
+    wakes = part.machine.wake is not Machine.wake
+    return Schema(version, methods, attributes, wakes, code_of(cast(Any, part.machine)), _constants(types_in(part)))
 
 
-def types_of(machine: type[Machine]) -> list[Any]:
-    """Return the annotations of a machine's attributes and parameters."""
-    parameters = (kind for method in methods_of(machine) for kind in signature_of(method).types)
-    return [*attributes_of(machine).values(), *parameters]
+def types_of(machine: Any) -> list[Any]:
+    """Return the annotations of the attributes and parameters of a machine and its parts."""
+    return [kind for part in layout_of(machine).parts.values() for kind in types_in(part)]
+
+
+def types_in(part: Part) -> list[Any]:
+    """Return the annotations of one part's attributes and parameters."""
+    parameters = (kind for method in part.methods.values() for kind in signature_of(method).types)
+    return [*part.attributes.values(), *parameters]
 
 
 def _constants(types: list[Any]) -> dict[str, bytes]:
@@ -129,38 +147,59 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
     return constants
 
 
-def follow(before: InForce | None, schema: Schema, level: int = Level.V0_2) -> InForce:
-    """Return what is in force when `schema` has replaced `before`."""
-    calls = {tag for name, method in schema.methods.items() for tag in tags_of(name, method.parameters).values()}
-    return InForce(
-        schema, sorted(calls | {*(before.calls if before else ())}), int(max(level, before.level if before else 0))
-    )
+def follow(
+    before: InForce | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
+) -> InForce:
+    """Return what is in force when `schema` and the schemas of these parts have replaced `before`."""
+    calls = {
+        tag
+        for path, each in {"": schema, **(parts or {})}.items()
+        for name, method in each.methods.items()
+        for tag in tags_of(full_name(path, name), method.parameters).values()
+    }
+    level = int(max(level, before.level if before else 0))
+    return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}))
 
 
-def require_compatible(name: str, own: Schema, in_force: Schema) -> None:
+def require_all_compatible(name: str, own: Mapping[str, Schema], in_force: Mapping[str, Schema]) -> None:
+    """Like `require_compatible`, for the schemas of a machine and its parts, by path."""
+    # An owner comes first, and misses a part that `own` lacks.
+    for path in sorted(in_force):
+        steps = path.split(".") if path else []
+        owners = [".".join(steps[:count]) for count in range(len(steps))]
+        # An owner chooses the type arguments and the class of its part.
+        may_differ = any(own[each].version > in_force[each].version for each in owners)
+        require_compatible(".".join([name, *steps]), own[path], in_force[path], may_differ)
+
+
+def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: bool = False) -> None:
     """
     Check that a server with the class `own` can carry on data of the version `in_force`.
 
-    :param name: the name of the class, for messages.
+    :param name: the name of the class, for messages. That of a part is followed by the path.
+    :param may_differ: the class needs no higher version for a change.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
     old, new = in_force.version, own.version
+    owner = name.rpartition(".")[0]
     if new < old:
         raise WrongVersion(
             f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here"
+            + (". If the part is one of txraft's, upgrade txraft" if owner else "")
         )
     changes = [*_changes(in_force, own)]
-    if new == old and changes:
+    if new == old and changes and not may_differ:
+        advice = (
+            f"Raise the `version` of its class or of {owner}" if owner else f"Write `version = {old + 1}` in the class"
+        )
         raise WrongVersion(
             f"{name} has changed, but its version is still {old}: {'; '.join(text for text, _ in changes)}. "
-            f"Write `version = {old + 1}` in the class, or undo the change"
+            f"{advice}, or undo the change"
         )
     problems = [text for text, is_compatible in changes if not is_compatible]
     if problems:
-        raise WrongVersion(
-            f"version {new} of {name} can't replace version {old}: {'; '.join(problems)}. "
-            "Undo this, and add something with another name instead"
-        )
+        what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
+        raise WrongVersion(f"{what}: {'; '.join(problems)}. Undo this, and add something with another name instead")
 
 
 def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:

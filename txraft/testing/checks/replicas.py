@@ -18,7 +18,7 @@ import attrs
 from zope.interface import alsoProvides, implementer
 
 from txraft.core.errors import InvariantBroken
-from txraft.interfaces import IComparedMachine, IStateMachine, ITimedStateMachine, IVersionedMachine
+from txraft.interfaces import IComparedMachine, IProposingMachine, IStateMachine, ITimedStateMachine, IVersionedMachine
 from txraft.testing.checks.machine_truth import START, Position, decoded
 
 SHOWN_BYTES = 200
@@ -302,9 +302,11 @@ class Replica:
             alsoProvides(self, ITimedStateMachine)
 
     def __conform__(self, interface: object) -> object:
-        """Let the node ask the machine itself for its versions and its digest."""
+        """Let the node ask the machine itself for its versions, its digest and its own commands."""
         if interface is IComparedMachine:
             return IComparedMachine(self.machine, None)
+        if interface is IProposingMachine:
+            return IProposingMachine(self.machine, None)
         return IVersionedMachine(self.machine, None) if interface is IVersionedMachine else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[Answered]:

@@ -22,7 +22,7 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
 from txraft.testing.checks.replicas import Answered, Chronicle, MachineBroken, Replica, cut
 from txraft.testing.workloads.workload import Outcomes
-from txraft.typed.calls import decode_outcome, name_of_call
+from txraft.typed.calls import decode_outcome
 from txraft.typed.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -165,7 +165,7 @@ def check_failed_commands(replica: TypedStateMachine, chronicle: Chronicle) -> N
         [outcome] = replica.apply(index, [step.what], step.time_ms)
         failures += is_checked
         if is_checked and replica.snapshot()[1:] != before:
-            _report_change(getattr(type(replica.machine), name_of_call(step.what)), outcome, index)
+            _report_change(replica.method_of(step.what), outcome, index)
 
 
 def _report_change(method: Callable[..., Any], outcome: bytes, index: int) -> None:

@@ -1,0 +1,277 @@
+"""
+What the `helper` methods of a machine work with: a stand-in for the machine, and a `Remote` to make calls.
+
+A helper is written once for all clients. It makes its calls in coroutines. With a blocking client, these never suspend,
+so `Remote.run` can run them without an event loop.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from types import MethodType
+from typing import Any, ParamSpec, Protocol, TypeVar, cast
+
+import attrs
+
+from txraft.client.driver import method_named, news_of, result_of
+from txraft.typed.generics import class_of
+from txraft.typed.machine import PartName, is_machine
+from txraft.typed.parts import full_name, layout_of
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Caller(Protocol):
+    """What a `Remote` needs of a client."""
+
+    @property
+    def is_blocking(self) -> bool:
+        """See `Remote`."""
+
+    @property
+    def is_asyncio(self) -> bool:
+        """See `Remote`."""
+
+    @property
+    def is_closed(self) -> bool:
+        """See `Remote`."""
+
+    def outcome(
+        self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None
+    ) -> Awaitable[bytes | Exception]:
+        """See `Driver.call`."""
+
+    def sleep(self, seconds: float) -> Awaitable[object]:
+        """See `Remote`."""
+
+    def seconds(self) -> float:
+        """See `Remote`."""
+
+    def twin(self) -> Caller:
+        """See `Remote`."""
+
+    def close(self) -> None:
+        """See `Remote`."""
+
+
+@attrs.frozen
+class LoopCaller:
+    """The `Caller` of a client that belongs to an event loop."""
+
+    outcome: Callable[[Callable[..., Any], Any, Any, bytes | None, float | None], Awaitable[bytes | Exception]]
+    sleep: Callable[[float], Awaitable[object]]
+    seconds: Callable[[], float]
+    twin: Callable[[], Caller]
+    has_ended: Callable[[], bool]
+    is_asyncio: bool
+    is_blocking = False
+
+    @property
+    def is_closed(self) -> bool:
+        """See `Remote`."""
+        return self.has_ended()
+
+    def close(self) -> None:
+        """:raises TypeError: always."""
+        raise TypeError("a helper must not close the program's client; close only what `twin` has returned")
+
+
+class Remote:
+    """
+    Makes the calls of a `txraft.helper`, with whichever client the program uses.
+
+        @helper
+        async def wait_until_open(self) -> None:
+            await Remote.of(self).wait(bool, self.is_open)
+
+    Its coroutines belong to the client's event loop. If it `is_blocking`, they block instead, and any thread may run
+    them with `run`.
+    """
+
+    def __init__(self, caller: Caller, timeout_s: float | None = None) -> None:
+        self._caller = caller
+        self._timeout_s = timeout_s
+
+    @staticmethod
+    def of(machine: object) -> Remote:
+        """
+        Return the remote for the `self` of a helper.
+
+        :raises TypeError: this is a machine itself, as in a command or a unit test.
+        """
+        if not isinstance(machine, StandIn):
+            raise TypeError(
+                f"a @helper of {type(machine).__name__} needs a client; call it on what `connect` or `client.part` "
+                "returns. A command or a unit test calls commands and queries instead"
+            )
+        return Remote(machine.txraft_caller())
+
+    @property
+    def is_blocking(self) -> bool:
+        """Whether calls block the thread. They do with `connect`, and with each `twin`."""
+        return self._caller.is_blocking
+
+    @property
+    def is_asyncio(self) -> bool:
+        """Whether asyncio runs the coroutines, as with `AsyncClient` and `serve`. Else Twisted does, or they block."""
+        return self._caller.is_asyncio
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the client is closed, so that calls will never work again. A twin outlives its client."""
+        return self._caller.is_closed
+
+    async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """
+        Execute a command or a query. Return its result, or raise its exception, as the calls of `connect` do.
+
+        :param method: one of the helper's `self`, such as `self.put`.
+        """
+        function = _function_of(method)
+        return cast(R, result_of(function, await self._caller.outcome(function, args, kwargs, None, self._timeout_s)))
+
+    async def wait(
+        self, is_wanted: Callable[[R], object], query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """
+        Watch a query, and return its first result for which `is_wanted` is true.
+
+        :raises TimeoutError: the time of `within` is over.
+        :raises Unavailable: as for `txraft.client.watch`.
+        """
+        function, seen = _function_of(query), b""
+        end = None if self._timeout_s is None else self.seconds() + self._timeout_s
+        while True:
+            left_s = None if end is None else end - self.seconds()
+            result, seen = news_of(function, await self._caller.outcome(function, args, kwargs, seen, left_s))
+            if is_wanted(result):
+                return cast(R, result)
+
+    def within(self, seconds: float | None) -> Remote:
+        """
+        Return a remote of the same client, with which each `call` and `wait` takes at most so long. None: no limit.
+
+        A late call raises `Unavailable` or `OutcomeUnknown`. The client's own timeout counts, too.
+        """
+        return Remote(self._caller, seconds)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for some time. :raises Unavailable: this remote blocks, and is closed."""
+        await self._caller.sleep(seconds)
+
+    def seconds(self) -> float:
+        """Return the time of the client's clock. Only differences mean something."""
+        return self._caller.seconds()
+
+    def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """
+        Run a coroutine that awaits only blocking remotes, and return its result.
+
+        :raises RuntimeError: this remote doesn't block, or the coroutine awaits something else.
+        """
+        try:
+            if self.is_blocking:
+                coroutine.send(None)
+        except StopIteration as stop:
+            return cast(R, stop.value)
+        coroutine.close()
+        raise RuntimeError("this would have to wait for an event loop; use `await`, `async with` or `async for`")
+
+    def twin(self) -> Remote:
+        """
+        Return a blocking remote for another thread. It works while the program blocks its own thread or event loop.
+
+        It has connections of its own, and knows the other servers. So it also works while an embedded server is
+        blocked. Any thread may call this. It is cheap, because a client's twins reuse their connections.
+        """
+        return Remote(self._caller.twin())
+
+    def close(self) -> None:
+        """
+        End a twin without waiting. Any thread may call this, and so may a signal handler.
+
+        Its pending and later calls, waits and sleeps raise `Unavailable`. A command that was sent raises
+        `OutcomeUnknown`.
+        """
+        self._caller.close()
+
+
+def _function_of(method: object) -> Callable[..., Any]:
+    function: Callable[..., Any] | None = getattr(method, "method", None)
+    if function is None:
+        raise TypeError(f"{method!r} isn't a command or query of a helper's `self`; pass one such as self.put")
+    return function
+
+
+class StandIn:
+    """
+    Has the commands, queries, helpers and parts of a machine, or of one of its parts.
+
+    :param bind: returns what stands for a command or query. That has the function as `method`.
+    """
+
+    txraft_machine: Any
+    txraft_path: str
+    txraft_bind: Callable[[Callable[..., Any]], object]
+    txraft_caller: Callable[[], Caller]
+
+    def __init__(
+        self, machine: Any, path: str, bind: Callable[[Callable[..., Any]], object], caller: Callable[[], Caller]
+    ) -> None:
+        # Any plain name could hide a method of the machine.
+        vars(self).update(txraft_machine=machine, txraft_path=path, txraft_bind=bind, txraft_caller=caller)
+
+    def txraft_part(self, path: str) -> StandIn:
+        """Return the stand-in for a part."""
+        return StandIn(self.txraft_machine, path, self.txraft_bind, self.txraft_caller)
+
+    def __getattr__(self, name: str) -> Any:
+        machine, path = self.txraft_machine, self.txraft_path
+        member = getattr(layout_of(machine).parts[path].machine if path else class_of(machine), name, None)
+        found: object
+        if isinstance(member, PartName):
+            found = self.txraft_part(full_name(path, name))
+        elif inspect.isfunction(member) and hasattr(member, "txraft_helper"):
+            found = MethodType(member, self)
+        elif hasattr(member, "txraft_kind") and (method := method_named(machine, full_name(path, member.__name__))):  # type: ignore[union-attr]
+            found = self.txraft_bind(method)
+        else:
+            why = "is only for the leader" if hasattr(member, "txraft_kind") else "is neither a @command nor a @query"
+            raise AttributeError(f"{machine.__name__}.{full_name(path, name)} {why}")
+        vars(self)[name] = found
+        return found
+
+    def __setattr__(self, name: str, value: object) -> None:
+        title = f"{self.txraft_machine.__name__}.{full_name(self.txraft_path, name)}"
+        raise AttributeError(f"{title} can't be set by a client; write a @command that does so")
+
+
+@attrs.frozen
+class _Named:
+    """A command or query of a stand-in whose client doesn't block."""
+
+    method: Callable[..., Any]
+
+    def __call__(self, /, *args: object, **kwargs: object) -> None:
+        name = self.method.__qualname__
+        raise TypeError(f"{name} would block; use `await client.call({name}, ...)`, or `Remote.call` in a helper")
+
+
+def part_for(machine: Any, part: object, caller: Caller) -> Any:
+    """
+    Return the stand-in for `client.part(part)`.
+
+    :raises TypeError: `part` is neither a part of the machine nor its class.
+    """
+    if isinstance(part, PartName) and issubclass(class_of(machine), part.txraft_owner):
+        path = part.txraft_path
+    elif is_machine(part) and issubclass(class_of(machine), class_of(part)):
+        path = ""
+    else:
+        example = next((f"{machine.__name__}.{path}" for path in layout_of(machine).parts if path), machine.__name__)
+        raise TypeError(
+            f"{part!r} isn't a part of {machine.__name__}; pass an attribute of the class, such as {example}"
+        )
+    return StandIn(machine, path, _Named, lambda: caller)

@@ -1,0 +1,38 @@
+"""The type arguments of generic machines, such as `str` in `Jobs[str]`, and annotations with them filled in."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+Arguments = Mapping[Any, Any]
+"""The type that each type variable of one class stands for."""
+
+
+def class_of(kind: Any) -> Any:
+    """Return `Jobs` for `Jobs[str]`, also inside of `Annotated`. Return a class as it is."""
+    if typing.get_origin(kind) is typing.Annotated:
+        return class_of(kind.__origin__)
+    return typing.get_origin(kind) or kind
+
+
+def arguments_of(kind: Any) -> dict[type, Arguments]:
+    """Return the type arguments of a class, such as `Jobs[str]`, and those of each of its generic base classes."""
+    if typing.get_origin(kind) is typing.Annotated:
+        return arguments_of(kind.__origin__)
+    origin = class_of(kind)
+    own = dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(kind), strict=False))
+    found: dict[type, Arguments] = {}
+    for base in reversed(vars(origin).get("__orig_bases__", origin.__bases__)):
+        if class_of(base) not in (typing.Generic, typing.Protocol) and isinstance(class_of(base), type):
+            found |= arguments_of(substitute(base, own))
+    return found | {origin: own} if own else found
+
+
+def substitute(kind: Any, arguments: Arguments) -> Any:
+    """Return an annotation with types in the place of these type variables."""
+    if isinstance(kind, TypeVar):
+        return arguments.get(kind, kind)
+    variables = getattr(kind, "__parameters__", ()) if typing.get_origin(kind) else ()
+    return kind[tuple(arguments.get(each, each) for each in variables)] if variables and arguments else kind
