@@ -172,7 +172,7 @@ def test_the_prices_of_version_3_never_change(server: Server) -> None:
     assert client.ask("MGET", 0, 1, 2).split()[2::2] == [b"1567", b"633", b"664"]
 
 
-def test_the_state_of_lua_is_freed_with_its_entry(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_state_of_lua_is_freed_with_its_entry(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     made, begin = [], interpreter.Interpreter.__init__
 
     def note(self: interpreter.Interpreter, budget: Budget) -> None:
@@ -181,7 +181,7 @@ def test_the_state_of_lua_is_freed_with_its_entry(server: Server, monkeypatch: p
         made.append(weakref.ref(self._host))
 
     monkeypatch.setattr(interpreter.Interpreter, "__init__", note)
-    server.connect().ask("EVAL", "return 1", 0)
+    server.connect().ask("EVAL", "return _G.KEYS", 0)
     transact(server, [("EVAL", "return 1", 0), ("EVAL", "return ('x'):rep(1e9)", 0)])
     gc.collect()
     assert [host() for host in made] == [None, None]

@@ -46,7 +46,7 @@ class Budget:
     :ivar reached: names the limit that was reached first. Empty: none was.
     :ivar copied_keys: keys whose values the plain writes of the transaction copy, `copies` times in all. These writes
         are paid for in advance. So a script that lets such a value grow pays for the larger copies.
-    :ivar interpreter: runs all scripts of the entry. None before the first one.
+    :ivar has_many_scripts: the transaction has more than one script. Then they share `interpreter`, a state of Lua.
     """
 
     is_query: bool = False
@@ -56,6 +56,7 @@ class Budget:
     reached: bytes = b""
     copied_keys: Set[bytes] = frozenset()
     copies: int = 0
+    has_many_scripts: bool = False
     interpreter: Interpreter | None = None
 
     def charge(self, work: float, memory: int = 0, replies: int = 0) -> bool:
@@ -73,7 +74,10 @@ class Budget:
 
         :raises OverBudget: a limit is reached.
         """
-        if not self.charge(work, memory):
+        self.work -= work
+        self.memory -= memory
+        if self.work < 0 or self.memory < 0 or self.reached:
+            self.charge(0)
             raise OverBudget(self.reached)
 
     def __enter__(self) -> Budget:

@@ -1,8 +1,9 @@
 """
 Runs the Lua scripts of one entry or query. Every server must get the same result, whatever a script does.
 
-**The same everywhere.** Each entry has a Lua state of its own, so nothing of earlier entries matters. A script sees no
-clock and no address, and runs in the locale "C". `lua/order.lua` gives tables the same order on all servers.
+**The same everywhere.** An entry behaves as in a Lua state of its own, so nothing of earlier entries matters, see
+`txraft.kv.store.reuse`. A script sees no clock and no address, and runs in the locale "C". `lua/order.lua` gives tables
+the same order on all servers.
 
 **Limits.** Scripts spend the `Budget` of their entry. Lua's hook counts instructions, `txraft.kv.store.metering` shows
 it the operators that take long, and `lua/library.lua` has a price for each C function. Only patterns need more, see
@@ -14,13 +15,22 @@ is no `debug`, `getfenv` or `coroutine` with which to reach them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Protocol
 from zlib import crc32
 
 from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, MEMORY_LIMIT, WORK_LIMIT, Budget, OverBudget
-from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, compiled, load, new_state, sha1_hex
+from txraft.kv.store.lua_states import (
+    NO_MEMORY,
+    CLocale,
+    check_machine_memory,
+    compiled,
+    load,
+    lupa,
+    new_state,
+    sha1_hex,
+)
 from txraft.kv.store.metering import metered
 from txraft.kv.store.values import (
     MAX_INTEGER,
@@ -39,7 +49,7 @@ from txraft.kv.store.values import (
 MAX_QUERY_S = 2
 """The processor time after which a query is stopped, whatever it has spent. Queries needn't be the same everywhere."""
 
-_TIME_LIMIT = b"the limit of %d s for a script that only reads" % MAX_QUERY_S
+TIME_LIMIT = b"the limit of %d s for a script that only reads" % MAX_QUERY_S
 _SIMILAR = b", mostly for long strings that differ in only a few bytes, which Lua 5.1 can't tell apart quickly"
 
 _MAX_STATE_BYTES = 3 * MAX_MEMORY
@@ -75,10 +85,9 @@ class Interpreter:
     """One state of Lua, for the scripts that spend `budget`. They must not run after one has reached a limit."""
 
     def __init__(self, budget: Budget) -> None:
-        self._budget = budget
         self._host = host = _Host(budget)
         functions = [host.for_lua(getattr(host, name)) for name in _FUNCTIONS]
-        with c_locale():
+        with CLocale():
             self._state = new_state(_MAX_STATE_BYTES, unpacks_tuples=True)
             chunk = load(self._state, "start", b"txraft")
             self._run = chunk(_code_of, MAX_MEMORY, _PIECE, *functions)
@@ -99,22 +108,23 @@ class Interpreter:
         :raises OverBudget: the script was stopped.
         """
         self._host.commands = commands
-        self._host.offer(given, 2)
+        keys, arguments = given
+        self._host.offer(
+            (True, b"array", 2, True, b"array", len(keys), *keys, True, b"array", len(arguments), *arguments)
+        )
         if problem := self._start(name, source, must_execute=True):
             return False, problem
         return True, _result_of(iter(self._host.take_tokens()))
 
     def _start(self, name: bytes, source: bytes, must_execute: bool) -> Refused | None:
-        from lupa.lua51 import LuaError
-
-        budget = self._budget
+        budget = self._host.budget
         budget.spend(_SCRIPT_WORK)
         self._host.source = source
         try:
-            with c_locale():
+            with CLocale():
                 max_s = MAX_QUERY_S if budget.is_query else None
                 budget.work, problem = self._run(budget.work, max_s, name, must_execute)
-        except LuaError as error:
+        except lupa().LuaError as error:
             # The script's own errors are results.
             budget.reached = self._limit_of(error)
             raise OverBudget(budget.reached) from None
@@ -128,7 +138,7 @@ class Interpreter:
         if reason in ("allocation", NO_MEMORY) or isinstance(error, MemoryError):
             check_machine_memory(self._state, _MAX_STATE_BYTES)
             return MEMORY_LIMIT
-        limit = self._budget.reached or {"memory": MEMORY_LIMIT, "time": _TIME_LIMIT}.get(reason, WORK_LIMIT)
+        limit = self._host.budget.reached or {"memory": MEMORY_LIMIT, "time": TIME_LIMIT}.get(reason, WORK_LIMIT)
         return limit + _SIMILAR if limit == WORK_LIMIT and self._host.strings.work > MAX_WORK // 2 else limit
 
 
@@ -168,11 +178,14 @@ class _Host:
     :ivar failure: an unexpected exception in one of them. The script is stopped, so that `pcall` can't hide it.
     """
 
-    commands: Commands
-    source: bytes
-
     def __init__(self, budget: Budget) -> None:
-        self._budget = budget
+        self.begin(budget)
+
+    def begin(self, budget: Budget) -> None:
+        """Forget all earlier scripts."""
+        self.budget = budget
+        self.commands: Any = None
+        self.source = b""
         self._offered: Iterator[object] = iter(())
         self._taken: list[Any] = []
         self.strings = _Strings()
@@ -180,13 +193,14 @@ class _Host:
 
     def for_lua(self, function: Callable[..., tuple[object, ...]]) -> Callable[..., object]:
         """Return `function` as `ask` in `lua/limits.lua` calls it."""
-        budget = self._budget
 
         def call(work: float, *arguments: Any) -> object:
+            budget = self.budget
             budget.work = work - _CALL_WORK
             try:
                 values = function(*arguments)
-                budget.spend(0)
+                if budget.work < 0 or budget.reached:
+                    budget.spend(0)
             except OverBudget:
                 return None
             except Exception as error:
@@ -201,15 +215,15 @@ class _Host:
 
     def meter(self, source: bytes) -> tuple[bytes]:
         rewritten = metered(source)
-        self._budget.spend(rewritten.work)
+        self.budget.spend(rewritten.work)
         return (rewritten.source,)
 
     def note(self, text: bytes) -> tuple[()]:
-        self._budget.spend(self.strings.note(text))
+        self.budget.spend(self.strings.note(text))
         return ()
 
     def sha1hex(self, text: bytes) -> tuple[bytes]:
-        self._budget.spend(400 + len(text) // 2)
+        self.budget.spend(400 + len(text) // 2)
         return (sha1_hex(text),)
 
     def execute(self, protocol: int, *arguments: bytes) -> tuple[object, ...]:
@@ -228,12 +242,12 @@ class _Host:
             if len(result) >= 32:
                 self._pay_for([result])
             return (result,)
-        self.offer(result, protocol)
+        self.offer(_tokens_of(result, protocol))
         return (True,)
 
-    def offer(self, value: object, protocol: int) -> None:
-        """Let Lua fetch `value` with `next_piece`."""
-        self._offered = iter(_tokens_of(value, protocol))
+    def offer(self, tokens: Iterable[object]) -> None:
+        """Let Lua fetch these tokens with `next_piece`."""
+        self._offered = iter(tokens)
 
     def next_piece(self) -> tuple[object, ...]:
         """Return the length of the long strings in the next piece, and its tokens."""
@@ -244,14 +258,14 @@ class _Host:
         long = [token for token in tokens if type(token) is bytes and len(token) >= 32]
         length = sum(map(len, long))
         if length > MAX_MEMORY:
-            self._budget.reached = MEMORY_LIMIT
-        self._budget.spend(_TOKEN_WORK * len(tokens))
+            self.budget.reached = MEMORY_LIMIT
+        self.budget.spend(_TOKEN_WORK * len(tokens))
         for text in long:
-            self._budget.spend(self.strings.note(text))
+            self.budget.spend(self.strings.note(text))
         return length
 
     def take_piece(self, *tokens: object) -> tuple[()]:
-        self._budget.spend(_TOKEN_WORK * len(tokens))
+        self.budget.spend(_TOKEN_WORK * len(tokens))
         self._taken += tokens
         return ()
 

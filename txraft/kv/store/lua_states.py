@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import locale
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache
 from hashlib import sha1
 from importlib.resources import files
@@ -20,12 +18,16 @@ def sha1_hex(text: bytes) -> bytes:
     return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
+def lupa() -> Any:
+    """Return the module of Lua. Only servers whose clients use scripts need the memory for it."""
+    from lupa import lua51
+
+    return lua51
+
+
 def new_state(max_bytes: int, unpacks_tuples: bool = False) -> Any:
     """Return a `LuaRuntime` that has no access to Python's objects, and never allocates more than `max_bytes`."""
-    # Only servers whose clients use scripts need the memory for this.
-    from lupa.lua51 import LuaRuntime
-
-    return LuaRuntime(
+    return lupa().LuaRuntime(
         encoding=None,
         register_eval=False,
         register_builtins=False,
@@ -66,15 +68,15 @@ def check_machine_memory(state: Any, max_bytes: int) -> None:
     bytearray(max(max_bytes - state.get_memory_used(total=True), 0))
 
 
-@contextmanager
-def c_locale() -> Iterator[None]:
-    """Use the locale "C" in this thread. Lua would read and write numbers in that of the process, for example."""
-    use, plain = _locales()
-    before = use(plain)
-    try:
-        yield
-    finally:
-        use(before)
+class CLocale:
+    """Uses the locale "C" in this thread. Lua would read and write numbers in that of the process, for example."""
+
+    def __enter__(self) -> None:
+        self._use, plain = _locales()
+        self._before = self._use(plain)
+
+    def __exit__(self, *exception: object) -> None:
+        self._use(self._before)
 
 
 @cache
@@ -84,6 +86,8 @@ def _locales() -> tuple[Callable[[Any], Any], Any]:
 
     `locale.setlocale` would also change the locale of the program's other threads, which run while a script does.
     """
+    import ctypes
+
     libc = ctypes.CDLL(None)
     libc.newlocale.argtypes = [ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p]
     libc.uselocale.argtypes = [ctypes.c_void_p]

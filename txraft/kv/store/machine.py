@@ -484,6 +484,7 @@ class KeyValueMachine(Keyspace):
         writes = [data for is_command, data in requests if is_command and _name_of(data) not in _SCRIPTS]
         if writes and budget.is_query:
             return CORRUPT
+        budget.has_many_scripts = sum(is_command for is_command, _ in requests) - len(writes) > 1
         if not COPYING.isdisjoint(map(_name_of, writes)):
             forecast = Forecast(self)
             for write in writes:

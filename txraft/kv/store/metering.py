@@ -48,10 +48,15 @@ _BEFORE_OPERAND = _COMPARISONS | _BRACKETS | frozenset(b"= , ; == ~= and or else
 _AFTER_RETURN = frozenset((b"", b";", b"else", b"elseif", b"end", b"until"))
 _JUMPS = frozenset(b"and break elseif or".split())
 
+_LIBRARIES = frozenset(b"math redis string table".split())
+"""`cjson` is missing, because each script that uses it gets a new one."""
+_BACK_DOORS = frozenset(b"_G getmetatable loadstring".split())
+
 _SAFE_PARAMETERS = 3
 """Lua's stack always has space for so many missing arguments."""
 
-_CACHED_BYTES = 64 * 1024
+CACHED_BYTES = 64 * 1024
+"""Up to this length, `metered` remembers the last scripts."""
 
 
 class Metered(NamedTuple):
@@ -60,15 +65,20 @@ class Metered(NamedTuple):
 
     `source` takes JOINED, COMPARED, KEY and PAD, and returns the script as a function. It is valid only if the original
     is, and if `work` is within the budget.
+
+    `spares_libraries` is true only if the script can neither change a library nor look into the table of its globals.
+    A script can reach these tables only by a library's name or by one of `_BACK_DOORS`. So it suffices that each name
+    of a library begins an expression such as `redis.call`, and that this isn't assigned to.
     """
 
     source: bytes
     work: int
+    spares_libraries: bool = False
 
 
 def metered(source: bytes) -> Metered:
     """Return the rewritten script, for any bytes. Cost: linear, and at most about `MAX_WORK`."""
-    return _cached(source) if len(source) <= _CACHED_BYTES else _metered(source)
+    return _cached(source) if len(source) <= CACHED_BYTES else _metered(source)
 
 
 def _metered(source: bytes) -> Metered:
@@ -80,7 +90,8 @@ def _metered(source: bytes) -> Metered:
     rewriter = _Rewriter(source, [match for match in matches if not match[0].startswith(b"--")])
     # Lua's compiler walks through its list of jumps for each one that it adds.
     jumps = sum(map(_JUMPS.__contains__, rewriter.tokens))
-    return Metered(rewriter.rewritten(), work + jumps * jumps // 4)
+    rewritten = rewriter.rewritten()
+    return Metered(rewritten, work + jumps * jumps // 4, rewriter.spares_libraries)
 
 
 _cached = lru_cache(maxsize=256)(_metered)
@@ -113,6 +124,7 @@ class _Rewriter:
         self.tokens = [*(match[0] for match in matches), b""]
         self._after: dict[int, bytes] = {}
         self._levels = [_Level(-1)]
+        self.spares_libraries = True
         # A script can't contain its own hash, so it can't hide or change these variables.
         name = sha1_hex(source)[:20]
         self._names = [b"%c_%b" % (letter, name) for letter in b"jckp"]
@@ -148,6 +160,8 @@ class _Rewriter:
         elif token == b"return" and not level.is_in_function:
             self._insert(at, b" %b(0%b" % (self._pad, b"" if self.tokens[at + 1] in _AFTER_RETURN else b","))
             level.is_returning = True
+        elif token in _BACK_DOORS or (token in _LIBRARIES and not self._reads_field(at)):
+            self.spares_libraries = False
         if token in _BEFORE_OPERAND:
             self._levels[-1].operand = at
 
@@ -168,13 +182,22 @@ class _Rewriter:
 
     def _may_store(self, opened: int, closed: int) -> bool:
         """Return whether the index between these brackets may be assigned to, and may be a table or function."""
-        following, first, length = self.tokens[closed + 1], self.tokens[opened + 1], closed - opened - 1
-        is_statement = self.tokens[self._levels[-1].opened] not in _BRACKETS
-        if following != b"=" and not (following == b"," and is_statement):
+        first, length = self.tokens[opened + 1], closed - opened - 1
+        if not self._may_be_assigned(closed):
             return False
         is_literal = length == 1 and (_is_number(first) or first[:1] in b"'\"")
         is_append = length == 4 and first == b"#" and self.tokens[closed - 2 : closed] == [b"+", b"1"]
         return not (is_literal or is_append)
+
+    def _reads_field(self, at: int) -> bool:
+        """Return whether the name at this place is only used to read one of its fields."""
+        has_field = at + 3 < len(self.tokens) and self.tokens[at + 1] == b"."
+        return has_field and self.tokens[at - 1] != b"function" and not self._may_be_assigned(at + 2)
+
+    def _may_be_assigned(self, last: int) -> bool:
+        """Return whether the expression that ends with this token may be the target of an assignment."""
+        following = self.tokens[last + 1]
+        return following == b"=" or (following == b"," and self.tokens[self._levels[-1].opened] not in _BRACKETS)
 
 
 def _is_number(token: bytes) -> bool:

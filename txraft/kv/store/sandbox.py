@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from txraft.kv.store.lua_states import NO_MEMORY, c_locale, check_machine_memory, load, new_state, sha1_hex
+from txraft.kv.store.lua_states import NO_MEMORY, CLocale, check_machine_memory, load, lupa, new_state, sha1_hex
 from txraft.kv.store.resp import RESP2, format_results, simple_results
 from txraft.kv.store.values import Refused, Status
 
@@ -100,12 +100,10 @@ def as_reply(result: object) -> bytes:
 
 def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | None, bool]:
     """Return the encoded result of the script, or None at a limit; and whether the guard has prevented a crash."""
-    from lupa.lua51 import LuaError
-
     name = sha1_hex(source)
     if source.startswith(b"#!lua"):
         source = source[source.find(b"\n") :] if b"\n" in source else b""
-    with c_locale():
+    with CLocale():
         # The script is stopped before. This is for a single large string.
         state = new_state(2 * MAX_MEMORY)
         chunk = load(state, "version2", b"sandbox")
@@ -115,7 +113,7 @@ def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | No
             report = load(state, "version2_unpack", b"sandbox")(start)
         try:
             fields = start(source, name, *arguments)
-        except LuaError as error:
+        except lupa().LuaError as error:
             # The script's own errors are results.
             if NO_MEMORY in str(error):
                 check_machine_memory(state, 2 * MAX_MEMORY)

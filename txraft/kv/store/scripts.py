@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from txraft.kv.store import sandbox
@@ -33,6 +33,7 @@ from txraft.kv.store.costs import PRICED, Forecast, reply_cost, search_work
 from txraft.kv.store.entries import CorruptCommand
 from txraft.kv.store.interpreter import Interpreter
 from txraft.kv.store.lua_states import sha1_hex
+from txraft.kv.store.reuse import run_alone
 from txraft.kv.store.values import Keyspace, Refused, Status, printable, wrong_arity
 from txraft.sessions.users import ANYBODY, User
 
@@ -60,9 +61,9 @@ _NO_KEY = Refused(
 _READ_ONLY = Refused(b"ERR Write commands are not allowed from read-only scripts.")
 
 
-def keep_script(keys: Keyspace, source: bytes) -> bytes:
-    """Add a script to the state, or mark it as used. Return its SHA."""
-    name, scripts = sha1_hex(source), keys.scripts
+def keep_script(keys: Keyspace, source: bytes, name: bytes = b"") -> bytes:
+    """Add a script to the state, or mark it as used. Return its SHA, which is `name` if the caller knows it."""
+    name, scripts = name or sha1_hex(source), keys.scripts
     if name in scripts:
         scripts.move_to_end(name)
         return name
@@ -87,14 +88,20 @@ def _user_of(rights: Sequence[bytes]) -> User:
     return User("", "", text[:1] == b"w", bytes.fromhex(text[1:].decode()))
 
 
+def _seeds(seed: int) -> Iterator[bytes]:
+    """Generate the seeds for the commands of a script. Few scripts need one, and `Random` takes long to make."""
+    draw = random.Random(seed).randbytes
+    while True:
+        yield draw(8)
+
+
 class _Commands:
     """The commands of one script, with the rights of its user."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool) -> None:
         try:
             key_bytes, value_bytes, seed, *rights = context.split()
-            draw = random.Random(int(seed, 16)).randbytes
-            self._limits = Limits(int(key_bytes), int(value_bytes), lambda: draw(8), _user_of(rights))
+            self._limits = Limits(int(key_bytes), int(value_bytes), _seeds(int(seed, 16)).__next__, _user_of(rights))
         except ValueError as error:
             raise CorruptCommand("not the context of a script") from error
         self._keys = keys
@@ -277,7 +284,7 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
     has_no_writes = flags is not None and b"no-writes" in flags
     if flags is not None and is_read_only and not has_no_writes:
         return Refused(b"ERR Can not execute a script with write flag using *_ro command.")
-    was_full = keys.is_full
+    name, was_full = sha1_hex(script), keys.is_full
     if flags is not None and was_full and not has_no_writes:
         if b"allow-oom" not in flags:
             return OUT_OF_MEMORY
@@ -286,7 +293,10 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
         commands = _BudgetedCommands(keys, context, is_read_only or has_no_writes, budget)
         try:
             budget.spend(len(script) // 2)
-            is_valid, result = _interpreter_of(budget).run(sha1_hex(script), source, given, commands)
+            if budget.has_many_scripts:
+                is_valid, result = _interpreter_of(budget).run(name, source, given, commands)
+            else:
+                is_valid, result = run_alone(budget, name, source, given, commands)
         except OverBudget as error:
             kept = b"" if is_read_only or has_no_writes or budget.is_query else b"; its writes up to then were made"
             is_valid, result = False, Refused(b"ERR script stopped: it has reached %b%b" % (error.limit, kept))
@@ -294,7 +304,7 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
             if flags is not None:
                 keys.is_full = was_full
         if is_valid and not budget.is_query:
-            keep_script(keys, script)
+            keep_script(keys, script, name)
     return result
 
 
