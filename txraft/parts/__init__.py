@@ -6,13 +6,18 @@ releases must read: tests/parts/test_format.py has a frozen log and snapshot.
 """
 
 from txraft.errors import LockLost, LockTimeout, QueueFull
+from txraft.parts.holding import Hold
 from txraft.parts.jobs import Claimed, Failed, Jobs, QueueInfo, Totals
 from txraft.parts.locks import Holder, LockInfo, Locks
+from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
+from txraft.parts.working import Job, Worker
 
 __all__ = [
     "Claimed",
     "Failed",
+    "Hold",
     "Holder",
+    "Job",
     "Jobs",
     "LockInfo",
     "LockLost",
@@ -20,5 +25,9 @@ __all__ = [
     "Locks",
     "QueueFull",
     "QueueInfo",
+    "Schedule",
+    "ScheduleInfo",
+    "Slot",
     "Totals",
+    "Worker",
 ]

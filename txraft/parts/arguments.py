@@ -12,6 +12,8 @@ from datetime import timedelta
 
 MAX_NAME = 256
 MAX_DURATION = timedelta(days=366)
+MAX_ERROR = 1000
+"""How many characters of a job's error are kept."""
 MAX_ROWS = 1000
 """How many rows a query lists at most."""
 

@@ -20,10 +20,20 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Generic, TypeVar
 
-from txraft import Machine, command, query
+from txraft import Machine, command, helper, query
 from txraft.errors import QueueFull
 from txraft.parts import timers
-from txraft.parts.arguments import LEASE, MAX_ROWS, ZERO, require_duration, require_lease, require_number, require_text
+from txraft.parts.arguments import (
+    LEASE,
+    MAX_ERROR,
+    MAX_ROWS,
+    ZERO,
+    require_duration,
+    require_lease,
+    require_number,
+    require_text,
+)
+from txraft.parts.working import Worker
 
 T = TypeVar("T")
 
@@ -35,8 +45,6 @@ MAX_BACKOFF = timedelta(hours=1)
 MAX_ATTEMPTS = 1_000_000
 MAX_JOBS = 1_000_000_000
 MAX_FAILED = 100_000
-MAX_ERROR = 1000
-"""How many characters of an error are kept."""
 MAX_IDLE = 1000
 """How many idle workers a queue lists. Further ones share the last place."""
 MAX_READY = 1000
@@ -237,6 +245,23 @@ class Jobs(Machine, Generic[T]):
         self.max_jobs, self.max_failed = max_jobs, max_failed
 
     # -- workers
+
+    @helper
+    def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[T]:
+        """
+        Return the jobs of a queue as they become due, for `for` or `async for`.
+
+            for job in shop.mails.work():
+                with job:
+                    send(job.payload, key=job.id)
+
+        The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
+
+        :param lease: how long a job stays with this worker after it has died.
+        """
+        require_text("queue", queue, may_be_empty=True)
+        require_lease(lease)
+        return Worker(self, queue, lease)
 
     @command
     def claim(self, worker: str, lease: timedelta = LEASE, queue: str = "") -> Claimed[T] | None:

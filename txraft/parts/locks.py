@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
 
-from txraft import Machine, command, query
+from txraft import Machine, command, helper, query
 from txraft.errors import LockLost
 from txraft.parts import timers
 from txraft.parts.arguments import (
@@ -18,6 +19,8 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
+from txraft.parts.holding import Hold
+from txraft.parts.leases import process_name
 
 MAX_COUNT = 1000
 PLACE = timedelta(seconds=10)
@@ -93,6 +96,40 @@ class Locks(Machine):
     _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
     _last_token: int
     _turns: dict[str, _Turn]
+
+    @helper
+    def hold(
+        self,
+        name: str,
+        *,
+        lease: timedelta = LEASE,
+        timeout: timedelta | None = None,
+        owner: str | None = None,
+        count: int = 1,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Hold:
+        """
+        Wait for a lock, and hold it while the body of `with` or `async with` runs.
+
+            with shop.locks.hold("report") as lock:
+                write_report(fence=lock.token)
+
+        A thread renews the lease. If it can't, the lock is lost: `is_held` turns False, asyncio cancels the body, and
+        the end of `with` raises `LockLost`.
+
+        :param lease: how long the lock stays taken after this program has died.
+        :param timeout: how long to wait before raising `LockTimeout`. None: for ever, also while the cluster is down.
+        :param owner: a name for people and for `Locks.owner`. None: the host's name and the process id.
+        :param count: how many may hold the lock at once. All callers must pass the same number.
+        :param on_lost: called in another thread when the lock is lost.
+        """
+        owner = process_name() if owner is None else owner
+        _require_valid(name, lease, owner, count)
+        if timeout is not None:
+            require_duration("timeout", timeout)
+        if not (on_lost is None or callable(on_lost)):
+            raise TypeError(f"on_lost is {on_lost!r}; pass a function without parameters")
+        return Hold(self, name, lease, min(lease, PLACE), timeout, owner, count, on_lost)
 
     @command
     def acquire(

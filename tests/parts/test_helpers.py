@@ -1,0 +1,515 @@
+"""`hold` and `work` with each kind of client, at a real server in a thread of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import pathlib
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from twisted.internet.defer import CancelledError, Deferred
+
+from tests.support.lone_parts import seconds
+from tests.support.processes import DEADLINE_S, free_ports, wait_until
+from txraft import Machine, command, serve
+from txraft.client import AsyncClient, DeferredClient, connect
+from txraft.errors import Unavailable
+from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases, working
+from txraft.server.embedding import LoopReactor
+
+SHORT = seconds(1)
+"""A lease that tests can outlast."""
+
+
+class Shop(Machine):
+    orders: list[str]
+    mails: Jobs[str]
+    locks: Locks
+    few: Jobs[str] = Jobs(max_jobs=1)
+    schedule: Schedule
+
+    @command
+    def order(self, item: str) -> None:
+        self.orders.append(item)
+        self.mails.put(f"Thank you for ordering {item}")
+
+    @command
+    def careful_order(self, item: str, token: int) -> int:
+        self.locks.require("orders", token)
+        self.few.require_space()
+        self.orders.append(item)
+        return self.few.put(item)
+
+    @command
+    def put_a_number(self, queue: str) -> None:
+        self.mails.put(17, queue=queue, attempts=1)
+
+    @command
+    def rob(self, name: str) -> None:
+        self.locks.release(name, *self.locks._locks[name].holders)
+
+
+class Server:
+    """A cluster of one server, which tests can stop and start."""
+
+    def __init__(self, directory: pathlib.Path) -> None:
+        rpc_port, client_port = free_ports(2)
+        self.address = f"127.0.0.1:{client_port}"
+        self._settings = {"data_dir": directory, "rpc_port": rpc_port, "client_port": client_port}
+
+    def start(self) -> None:
+        async def run() -> None:
+            async with serve(Shop, http_server_port=None, **self._settings) as self.embedded:
+                await self.embedded.call(Shop.locks.size)
+                self.loop, self._stopping = asyncio.get_running_loop(), asyncio.Event()
+                is_up.set()
+                await self._stopping.wait()
+
+        is_up = threading.Event()
+        self._thread = threading.Thread(target=asyncio.run, args=[run()], daemon=True)
+        self._thread.start()
+        assert is_up.wait(DEADLINE_S)
+
+    def stop(self) -> None:
+        self.loop.call_soon_threadsafe(self._stopping.set)
+        self._thread.join(DEADLINE_S)
+
+    @contextlib.contextmanager
+    def down(self) -> Iterator[None]:
+        self.stop()
+        try:
+            yield
+        finally:
+            self.start()
+
+    @property
+    def entries(self) -> int:
+        return self.embedded.node.raft.log.last_index
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    server = Server(tmp_path_factory.mktemp("parts"))
+    server.start()
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def shop(server: Server) -> Iterator[Shop]:
+    with connect(Shop, server.address) as shop:
+        yield shop
+        ours = ("txraft lock", "txraft worker")
+        wait_until(lambda: not any(each.name.startswith(ours) for each in threading.enumerate()), "threads end")
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    """A name of this test's own, for a lock or a queue."""
+    return request.node.name
+
+
+Run = Callable[[Callable[[Any], Awaitable[Any]]], Any]
+
+
+@pytest.fixture(params=["asyncio", "twisted", "embedded"])
+def run(request: pytest.FixtureRequest, server: Server) -> Run:
+    """Runs a coroutine function with a client of each kind that doesn't block."""
+
+    async def with_asyncio(work: Any) -> Any:
+        async with AsyncClient(Shop, server.address) as client:
+            return await work(client)
+
+    async def with_twisted(work: Any) -> Any:
+        reactor = LoopReactor(asyncio.get_running_loop())
+        client = DeferredClient(reactor, Shop, server.address)
+        try:
+            return await Deferred.fromCoroutine(work(client)).asFuture(asyncio.get_running_loop())
+        finally:
+            client.close()
+            await reactor.close()
+
+    if request.param == "embedded":
+        return lambda work: asyncio.run_coroutine_threadsafe(work(server.embedded), server.loop).result(DEADLINE_S)
+    wrapper = with_asyncio if request.param == "asyncio" else with_twisted
+    return lambda work: asyncio.run(asyncio.wait_for(wrapper(work), DEADLINE_S))
+
+
+def counts(shop: Shop, queue: str) -> tuple[int, int, int]:
+    """Return how many jobs wait, run and have failed."""
+    found = [(each.waiting, each.running, each.failed) for each in shop.mails.overview(1000) if each.name == queue]
+    return found[0] if found else (0, 0, 0)
+
+
+def waiting(shop: Shop, name: str) -> int:
+    return sum(each.waiting for each in shop.locks.overview() if each.name == name)
+
+
+def idle(server: Server, queue: str) -> int:
+    found = server.embedded.node.machine.machine.mails._queues.get(queue)
+    return len(found.idle) if found else 0
+
+
+# -- locks
+
+
+def test_a_command_checks_a_token_and_the_space_before_it_changes_anything(shop: Shop) -> None:
+    with shop.locks.hold("orders") as lock:
+        assert shop.careful_order("tea", lock.token) == 1
+        with pytest.raises(QueueFull):
+            shop.careful_order("milk", lock.token)
+    with pytest.raises(LockLost, match="doesn't hold the lock 'orders'"):
+        shop.careful_order("rum", lock.token)
+    with pytest.raises(LockLost, match="isn't held outside of `with`"):
+        lock.check()
+
+
+def test_threads_get_a_lock_in_the_order_in_which_they_came(shop: Shop, name: str) -> None:
+    def hold() -> int:
+        with shop.locks.hold(name) as lock:
+            return lock.token
+
+    with ThreadPoolExecutor(3) as pool, shop.locks.hold(name, owner="first") as lock:
+        tokens = []
+        for number in (1, 2, 3):
+            tokens.append(pool.submit(hold))
+            wait_until(lambda: waiting(shop, name) == number, "it waits")  # noqa: B023
+        assert shop.locks.owner(name) == "first"
+    assert [each.result() - lock.token for each in tokens] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("timeout_s", [0, 0.05])
+def test_a_waiter_whose_time_is_over_leaves_the_line(shop: Shop, name: str, timeout_s: float) -> None:
+    with shop.locks.hold(name, count=2, timeout=seconds(timeout_s)), shop.locks.hold(name, count=2):
+        with pytest.raises(LockTimeout, match="is still held by others"):
+            shop.locks.hold(name, count=2, timeout=seconds(timeout_s)).__enter__()
+        with pytest.raises(ValueError, match="in use with count=2"):
+            shop.locks.hold(name).__enter__()
+        assert waiting(shop, name) == 0
+    assert shop.locks.owner(name) is None
+
+
+def test_leases_and_places_are_renewed_while_the_body_blocks_the_event_loop(
+    server: Server, shop: Shop, name: str
+) -> None:
+    def wait_in_line() -> int:
+        with shop.locks.hold(name, lease=SHORT) as lock:
+            return lock.token
+
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            async for job in client.part(Shop.mails).work(name, lease=SHORT):
+                async with job, client.part(Shop.locks).hold(name, lease=SHORT) as lock:
+                    waiter = pool.submit(wait_in_line)
+                    time.sleep(1.5 * SHORT.total_seconds())
+                    seen.append((lock.is_held, job.is_held, waiting(shop, name), shop.mails.claim("other", queue=name)))
+                break
+        assert waiter.result() == lock.token + 1
+
+    seen: list[object] = []
+    shop.mails.put("a", queue=name)
+    with ThreadPoolExecutor(1) as pool:
+        asyncio.run(main())
+    assert (seen, counts(shop, name)) == ([(True, True, 1, None)], (0, 0, 0))
+
+
+def test_a_holder_knows_by_its_own_clock_that_a_pause_may_have_cost_the_lock(
+    shop: Shop, name: str, monkeypatch
+) -> None:
+    real = leases.clock
+    with pytest.raises(LockLost, match="wasn't renewed in time"), shop.locks.hold(name) as lock:
+        monkeypatch.setattr(leases, "clock", lambda: real() + 27)
+        seen = lock.is_held
+        monkeypatch.undo()
+        assert (seen, lock.is_held, shop.locks.owner(name)) == (False, False, leases.process_name())
+
+
+def test_a_holder_is_called_back_while_the_cluster_is_down(server: Server, shop: Shop, name: str) -> None:
+    lost = threading.Event()
+    hold = shop.locks.hold(name, lease=SHORT, on_lost=lost.set)
+    with pytest.raises(LockLost, match="wasn't renewed in time"), hold, server.down():
+        assert lost.wait(DEADLINE_S)
+
+
+def test_a_lost_lock_cancels_its_body_in_asyncio(server: Server, shop: Shop, name: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            with pytest.raises(LockLost, match="the cluster has ended its lease"):
+                async with client.part(Shop.locks).hold(name, lease=SHORT):
+                    await client.call(Shop.rob, name)
+                    await asyncio.Event().wait()
+            assert asyncio.current_task().cancelling() == 0
+
+    asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
+
+
+def test_a_cancelled_waiter_leaves_the_line(server: Server, shop: Shop, name: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client, client.part(Shop.locks).hold(name):
+            waiter = asyncio.create_task(client.part(Shop.locks).hold(name).__aenter__())
+            await asyncio.to_thread(wait_until, lambda: waiting(shop, name) == 1, "it waits")
+            waiter.cancel()
+            await asyncio.wait([waiter])
+            assert (waiter.cancelled(), waiting(shop, name)) == (True, 0)
+
+    asyncio.run(main())
+
+
+# -- jobs
+
+
+def test_the_first_example_runs(shop: Shop) -> None:
+    sent = []
+    shop.order("tea")
+    for job in shop.mails.work(lease=timedelta(seconds=30)):
+        with job:
+            sent.append((job.payload, job.attempt))
+        break
+    assert (sent, counts(shop, "")) == ([("Thank you for ordering tea", 1)], (0, 0, 0))
+
+
+def test_each_client_holds_locks_and_goes_on_after_an_exception(run: Run, shop: Shop, name: str, caplog) -> None:
+    async def work(client: Any) -> None:
+        worker = client.part(Shop.mails).work(name)
+        async with client.part(Shop.locks).hold(name, owner="me"):
+            assert await client.call(Shop.locks.owner, name) == "me"
+            async for job in worker:
+                async with job:
+                    seen.append((job.payload, job.attempt))
+                    if len(seen) == 3:
+                        worker.stop()
+                    if job.payload == "bad":
+                        raise OSError("no \udc80 mail")
+
+    seen: list[object] = []
+    shop.mails.put("bad", queue=name, attempts=2, backoff=seconds(0.05))
+    shop.mails.put("good", queue=name)
+    run(work)
+    assert seen == [("bad", 1), ("good", 1), ("bad", 2)]
+    assert [each.error for each in shop.mails.failed(name)] == ["OSError: no \\udc80 mail"]
+    assert [each.exc_info[0] for each in caplog.records if each.name == "txraft.parts"] == [OSError, OSError]
+    assert shop.locks.owner(name) is None
+    caplog.clear()
+
+
+def test_break_gives_the_next_job_back_with_each_client(run: Run, shop: Shop, name: str) -> None:
+    async def work(client: Any) -> None:
+        async for job in client.part(Shop.mails).work(name, lease=timedelta(days=1)):
+            async with job:
+                break
+
+    for payload in "ab":
+        shop.mails.put(payload, queue=name)
+    run(work)
+    wait_until(lambda: counts(shop, name) == (1, 0, 0), "the job is back")
+    assert shop.mails.claim("next " + name, queue=name).attempt == 1
+
+
+def test_stop_ends_an_idle_loop_with_each_client(run: Run, server: Server, name: str) -> None:
+    async def work(client: Any) -> list[object]:
+        worker, loop = client.part(Shop.mails).work(name), asyncio.get_running_loop()
+        stopping = loop.run_in_executor(None, wait_until, lambda: idle(server, name), "it is idle")
+        stopping.add_done_callback(lambda _: worker.stop())
+        return [job async for job in worker]
+
+    assert (run(work), idle(server, name)) == ([], 0)
+
+
+def test_a_cancellation_ends_the_loop_and_the_attempt(run: Run, shop: Shop, name: str) -> None:
+    async def work(client: Any) -> None:
+        kind = CancelledError if isinstance(client, DeferredClient) else asyncio.CancelledError
+        with pytest.raises(kind):
+            async for job in client.part(Shop.mails).work(name):
+                async with job:
+                    raise kind
+
+    shop.mails.put("a", queue=name, attempts=1)
+    run(work)
+    assert counts(shop, name) == (0, 0, 1)
+
+
+@pytest.mark.parametrize(("error", "expected"), [(KeyboardInterrupt, (1, 0, 0)), (SystemExit, (0, 0, 1))])
+def test_ctrl_c_gives_the_job_back_and_exit_counts_as_an_attempt(shop: Shop, name: str, error, expected) -> None:
+    shop.mails.put("a", queue=name, attempts=1)
+    with pytest.raises(error):
+        for job in shop.mails.work(name):
+            with job:
+                raise error
+    assert counts(shop, name) == expected
+
+
+def test_a_job_that_is_never_entered_is_an_error_and_goes_back(shop: Shop, name: str) -> None:
+    shop.mails.put("a", queue=name, attempts=1)
+    with pytest.raises(RuntimeError, match="write `with job:` in the loop"):
+        [*shop.mails.work(name)]
+    job = next(iter(shop.mails.work(name)))
+    with pytest.raises(RuntimeError, match="its loop has ended"), job:
+        pass
+    assert counts(shop, name) == (1, 0, 0)
+
+
+def test_a_job_costs_one_entry_and_a_slow_loop_does_not_keep_the_next_one(
+    server: Server, shop: Shop, name: str
+) -> None:
+    entries, attempts = [], []
+    for payload in "abcd":
+        shop.mails.put(payload, queue=name)
+    for job in shop.mails.work(name):
+        with job:
+            entries.append(server.entries)
+            attempts.append(job.attempt)
+        if job.payload == "c":
+            wait_until(lambda: counts(shop, name) == (1, 0, 0), "the next job is back")
+        if job.payload == "d":
+            break
+    assert (entries[2] - entries[0], attempts) == (2, [1, 1, 1, 1])
+
+
+def test_idle_workers_write_nothing_and_only_one_answers_a_put(
+    server: Server, shop: Shop, name: str, monkeypatch
+) -> None:
+    def work() -> None:
+        for job in worker:
+            with job:
+                done.append(job.payload)
+
+    # So that a busy machine doesn't make the first worker look dead.
+    monkeypatch.setattr(working, "TURN_S", 20)
+    worker, done = shop.mails.work(name), []
+    with ThreadPoolExecutor(6) as pool:
+        loops = [pool.submit(work) for _ in range(6)]
+        try:
+            wait_until(lambda: idle(server, name) == 6, "all are idle")
+            shop.mails.set_limits(None)
+            before = server.entries
+            for number in range(5):
+                shop.mails.put(str(number), queue=name)
+                wait_until(lambda: counts(shop, name) == (0, 0, 0), "the job is done")
+            # Put, claim and finish. Timers of other tests' leases may add some.
+            assert 15 <= server.entries - before <= 18
+        finally:
+            worker.stop()
+    assert ([each.result() for each in loops], done, idle(server, name)) == ([None] * 6, [*"01234"], 0)
+
+
+def test_a_dead_idle_worker_does_not_keep_a_job_from_the_others(server: Server, shop: Shop, name: str) -> None:
+    def work() -> str:
+        return next(iter(shop.mails.work(name))).payload
+
+    with ThreadPoolExecutor(1) as pool:
+        payload = pool.submit(work)
+        wait_until(lambda: idle(server, name), "it is idle")
+        shop.mails.claim("dead", queue=name)
+        shop.mails.put("a", queue=name, delay=seconds(0.05))
+        assert payload.result(DEADLINE_S) == "a"
+
+
+def test_a_payload_of_the_wrong_type_fails_its_job_and_not_the_worker(shop: Shop, name: str) -> None:
+    shop.put_a_number(name)
+    shop.mails.put("a", queue=name)
+    assert next(iter(shop.mails.work(name))).payload == "a"
+    assert counts(shop, name) == (1, 0, 1)
+
+
+def test_a_late_finish_is_logged_and_the_loop_goes_on(shop: Shop, name: str, caplog) -> None:
+    shop.mails.put("a", queue=name, backoff=timedelta())
+    for job in shop.mails.work(name):
+        with job:
+            if job.attempt == 2:
+                break
+            shop.mails.fail(job.id, job.token, "as if the lease had ended")
+    assert f"job {job.id} may run again: its lease has ended" in caplog.text
+    assert counts(shop, name) == (0, 0, 0)
+
+
+def test_a_worker_and_a_waiter_outlast_an_outage(server: Server, shop: Shop, name: str, caplog) -> None:
+    def work() -> None:
+        for job in impatient.mails.work(name):
+            with job:
+                attempts.append(job.attempt)
+                assert is_down.wait(DEADLINE_S)
+            if len(attempts) == 2:
+                break
+
+    def hold() -> None:
+        with impatient.locks.hold(name):
+            pass
+
+    attempts: list[int] = []
+    is_down = threading.Event()
+    with ThreadPoolExecutor(2) as pool, connect(Shop, server.address, timeout=0.3) as impatient:
+        shop.mails.put("a", queue=name)
+        tasks = [pool.submit(work)]
+        wait_until(lambda: attempts, "the job runs")
+        with server.down():
+            is_down.set()
+            tasks.append(pool.submit(hold))
+            with pytest.raises(Unavailable):
+                impatient.locks.hold(name, timeout=timedelta()).__enter__()
+            for who in ("a worker", f"the waiter for the lock {name!r}"):
+                wait_until(lambda: f"{who} can't reach the cluster" in caplog.text, "a warning")  # noqa: B023
+        shop.mails.put("b", queue=name)
+        assert [each.result(DEADLINE_S) for each in tasks] == [None, None]
+    assert (attempts, counts(shop, name)) == ([1, 1], (0, 0, 0))
+
+
+def test_a_loop_ends_with_an_error_when_its_client_is_closed(server: Server, name: str) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        with connect(Shop, server.address) as shop:
+            loop = pool.submit(list, shop.mails.work(name))
+            wait_until(lambda: idle(server, name), "it is idle")
+        assert isinstance(loop.exception(DEADLINE_S), Unavailable)
+
+
+def test_a_schedule_gets_its_slots_from_the_leader(shop: Shop) -> None:
+    with pytest.raises(ValueError, match="bad hour"):
+        shop.schedule.add("tick", cron="0 24 * * *")
+    shop.schedule.add("tick", cron="* * * * * *", zone="Asia/Tokyo")
+    slot = next(iter(shop.schedule.work())).payload
+    assert (slot.name, slot.time.microsecond, shop.schedule.remove("tick")) == ("tick", 0, True)
+
+
+# -- mistakes
+
+
+def test_the_wrong_keyword_for_a_client_is_named(server: Server, shop: Shop, name: str) -> None:
+    async def main() -> None:
+        with pytest.raises(RuntimeError, match="write `with` without `async`"):
+            await shop.locks.hold(name).__aenter__()
+        with pytest.raises(RuntimeError, match="write `for` without `async`"):
+            await anext(aiter(shop.mails.work(name)))
+        async with AsyncClient(Shop, server.address) as client:
+            with pytest.raises(RuntimeError, match="write `async with`"):
+                client.part(Shop.locks).hold(name).__enter__()
+            with pytest.raises(RuntimeError, match="write `async for`"):
+                next(iter(client.part(Shop.mails).work(name)))
+
+    asyncio.run(main())
+    with server.embedded.part(Shop.locks).hold(name) as lock:
+        assert lock.is_held, "another thread may block"
+    with pytest.raises(RuntimeError, match="was already used"), lock:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda shop: shop.locks.hold("a", lease=30), "lease is 30; use a timedelta"),
+        (lambda shop: shop.locks.hold("a", timeout=float("nan")), "timeout is nan; use a timedelta"),
+        (lambda shop: shop.locks.hold("a", count=0), "count is 0"),
+        (lambda shop: shop.locks.hold("a", on_lost="stop"), "on_lost is 'stop'; pass a function"),
+        (lambda shop: shop.mails.work(lease=timedelta()), "lease is 0 seconds"),
+        (lambda shop: shop.mails.work(SHORT), "queue is datetime.timedelta.*; use a text"),
+        (lambda shop: shop.schedule.work(lease=timedelta.max), "to 366 days"),
+        (lambda shop: Shop().locks.hold("a"), "needs a client"),
+    ],
+)
+def test_a_wrong_argument_is_refused_before_any_call(call: Callable[[Shop], object], text: str) -> None:
+    with connect(Shop, f"127.0.0.1:{free_ports(1)[0]}") as shop, pytest.raises((TypeError, ValueError), match=text):
+        call(shop)

@@ -1,0 +1,193 @@
+"""`Hold`: the client's side of `Locks`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from math import inf
+from typing import TYPE_CHECKING, Self
+
+from txraft.client import Remote
+from txraft.errors import LockLost, LockTimeout
+from txraft.parts import leases
+from txraft.parts.leases import FRESH, PASSING, RENEWED, RETRY_S, TRUSTED, Lease, clock
+
+if TYPE_CHECKING:
+    from txraft.parts.locks import Locks
+
+MIN_CALL_S = 5.0
+"""How long the cluster may take to answer, however short the timeout is. That is about other holders."""
+
+
+class Hold:
+    """
+    What `Locks.hold` returns. Use it once, in `with` or `async with`.
+
+    :ivar token: the fencing token. Each later holder of the lock gets a higher one.
+    """
+
+    token: int
+
+    def __init__(
+        self,
+        locks: Locks,
+        name: str,
+        lease: timedelta,
+        place: timedelta,
+        timeout: timedelta | None,
+        owner: str,
+        count: int,
+        on_lost: Callable[[], object] | None,
+    ) -> None:
+        self._remote = Remote.of(locks)
+        self._locks = locks
+        self._name = name
+        self._duration = lease
+        self._place_s = place.total_seconds()
+        self._timeout_s = inf if timeout is None else timeout.total_seconds()
+        self._owner = owner
+        self._count = count
+        self._on_lost = on_lost
+        self._claim = ""
+        self._lease = Lease(lease, -inf)
+        self._is_lost = False
+        self._is_over = threading.Event()
+        # In asyncio, it cancels the body.
+        self._limit: asyncio.Timeout | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def is_held(self) -> bool:
+        """
+        Whether you can still rely on the lock. This asks no server, but this machine's clock.
+
+        It turns False before the lease ends at the servers, also if the process was paused. Then it stays False.
+        """
+        if self._lease.asked == -inf or self._is_over.is_set():
+            return False
+        if self._lease.until(TRUSTED) <= 0:
+            self._is_lost = True
+        return not self._is_lost
+
+    def check(self) -> None:
+        """:raises LockLost: `is_held` is False."""
+        if not self.is_held:
+            raise self._loss()
+
+    def __enter__(self) -> Self:
+        leases.require_may_block(self._remote, "with")
+        leases.with_twin(self._remote, self._take)
+        leases.start_thread(f"lock {self._name}", self._keep)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        was_held = self._end()
+        leases.with_twin(self._remote, self._release)
+        if kind is None and not was_held:
+            raise self._loss()
+
+    async def __aenter__(self) -> Self:
+        leases.require_may_await(self._remote, "with")
+        await self._take(self._remote)
+        if self._remote.is_asyncio:
+            self._loop, self._limit = asyncio.get_running_loop(), await asyncio.timeout(None).__aenter__()
+        leases.start_thread(f"lock {self._name}", self._keep)
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        was_held = self._end()
+        if self._limit is not None:
+            try:
+                await self._limit.__aexit__(kind, error, None)
+            except TimeoutError:
+                # The cancellation was ours.
+                kind = None
+        await self._release(self._remote)
+        if kind is None and not was_held:
+            raise self._loss() from error
+
+    async def _take(self, remote: Remote) -> None:
+        if self._claim:
+            raise RuntimeError(f"this hold of {self._name!r} was already used; call `hold` again")
+        self._claim = secrets.token_hex(12)
+        try:
+            await self._wait_in_line(remote)
+        except GeneratorExit:
+            # Nothing may be awaited now.
+            raise
+        except BaseException:
+            await self._release(remote)
+            raise
+
+    async def _wait_in_line(self, remote: Remote) -> None:
+        end = clock() + self._timeout_s
+        outage = leases.Outage(f"the waiter for the lock {self._name!r}")
+        while True:
+            asked = clock()
+            try:
+                if await self._acquire(remote, asked, end):
+                    return
+                outage.end()
+                if asked >= end:
+                    raise LockTimeout(self._name, self._timeout_s)
+                await self._wait_for_turn(remote, min(end, asked + RENEWED * self._place_s) - clock())
+            except PASSING as error:
+                if clock() >= end:
+                    raise
+                await outage.endure(remote, error)
+
+    async def _acquire(self, remote: Remote, asked: float, end: float) -> bool:
+        """Take the lock, or renew the place in its line. Return whether the body may begin."""
+        arguments = self._name, self._claim, self._duration, self._owner, self._count, asked < end
+        token = await remote.within(None if end == inf else max(end - asked, MIN_CALL_S)).call(
+            self._locks.acquire, *arguments
+        )
+        lease = Lease(self._duration, asked)
+        if token is None or lease.until(FRESH) <= 0:
+            return False
+        self.token, self._lease = token, lease
+        return True
+
+    async def _wait_for_turn(self, remote: Remote, limit_s: float) -> None:
+        if limit_s > 0:
+            with contextlib.suppress(TimeoutError):
+                await remote.within(limit_s).wait(bool, self._locks.token, self._name, self._claim)
+
+    def _keep(self) -> None:
+        """Renew the lease until the body ends. Tell the body if that fails. This runs in a thread."""
+        lease = self._lease
+        while not self._is_over.wait(max(lease.until(RENEWED), min(RETRY_S, lease.seconds / 20))) and self.is_held:
+            lease.renew(self._remote, lease.until(TRUSTED), self._locks.renew, self._name, self.token, self._duration)
+            if not self.is_held:
+                break
+        if self._is_over.is_set():
+            return
+        if self._loop is not None:
+            # The loop may have been closed without ending the body.
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._cancel_body)
+        if self._on_lost is not None:
+            self._on_lost()
+
+    def _cancel_body(self) -> None:
+        if self._limit is not None and not self._is_over.is_set():
+            self._limit.reschedule(0)
+
+    def _end(self) -> bool:
+        """Stop renewing. Return whether the lock was held until now."""
+        was_held = self.is_held
+        self._is_over.set()
+        return was_held
+
+    async def _release(self, remote: Remote) -> None:
+        await leases.say_goodbye(remote, self._locks.release, self._name, self._claim)
+
+    def _loss(self) -> LockLost:
+        if not self._is_lost:
+            return LockLost(f"the lock {self._name!r} isn't held outside of `with`")
+        why = "the cluster has ended its lease" if self._lease.is_refused else "its lease wasn't renewed in time"
+        return LockLost(f"the lock {self._name!r} was lost, and another program may have held it: {why}")

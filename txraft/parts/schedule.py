@@ -1,0 +1,290 @@
+"""
+`Schedule`: puts a job for each slot of an interval or a cron expression.
+
+The slots of an interval are plain arithmetic. Those of a cron expression depend on time zone files, which may differ
+between servers. So the leader computes them outside `apply`, and they go into the log: the next slot of each schedule,
+and after an outage the missed ones. Until then, the schedule is unplanned.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Literal
+
+from txraft import Machine, before_sending, command, helper, on_leader, query
+from txraft.errors import QueueFull
+from txraft.parts import timers
+from txraft.parts.arguments import LEASE, MAX_ROWS, require_duration, require_number, require_text
+from txraft.parts.cron import slots_of
+from txraft.parts.jobs import ATTEMPTS, BACKOFF, Jobs, require_valid_job
+from txraft.parts.working import Worker
+
+Missed = Literal["all", "last", "none"]
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+SECOND = timedelta(seconds=1)
+GRACE = timedelta(minutes=1)
+REPLAN = timedelta(minutes=1)
+"""When a leader tries again after a problem. By then, another server may lead, or the zone's file may be there."""
+
+MAX_SCHEDULES = 1000
+MAX_SLOTS = 100
+"""How many slots of one schedule are made up for at once. These are the latest."""
+MAX_PLANS = 20
+"""How many schedules the leader plans in one entry."""
+
+
+@dataclass(frozen=True)
+class Slot:
+    """
+    The payload of a scheduled job.
+
+    :ivar name: that of the schedule.
+    :ivar time: when the job was due, in UTC.
+    """
+
+    name: str
+    time: datetime
+
+
+@dataclass(frozen=True)
+class ScheduleInfo:
+    """
+    A schedule. See `Schedule.add` for the first fields.
+
+    :ivar next: the next slot, in UTC. None while the leader computes it, or can't.
+    :ivar problem: why the leader can't compute it; else empty.
+    :ivar dropped: how many slots got no job because the queue was full.
+    """
+
+    name: str
+    every: timedelta | None
+    cron: str | None
+    zone: str
+    missed: Missed
+    queue: str
+    next: datetime | None
+    problem: str
+    dropped: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Rule:
+    """The arguments of `Schedule.add`."""
+
+    every: timedelta | None
+    cron: str | None
+    zone: str
+    missed: Missed
+    queue: str
+    grace: timedelta
+    attempts: int
+    backoff: timedelta
+
+
+@dataclass(slots=True)
+class _Entry:
+    """
+    :ivar after: all slots up to this time are dealt with.
+    :ivar due: the next slot, or with a problem the next attempt to plan. None: the schedule is unplanned.
+    """
+
+    rule: _Rule
+    after: datetime
+    due: datetime | None
+    problem: str
+    dropped: int
+
+
+@dataclass(frozen=True)
+class _Plan:
+    """What the leader has computed for an unplanned schedule. `slots` have passed, and `due` is as in `_Entry`."""
+
+    name: str
+    ticket: int
+    slots: list[datetime]
+    due: datetime
+    problem: str
+
+
+def _require_known(name: str, *, cron: str | None = None, zone: str = "UTC", **_: object) -> None:
+    """Refuse at the caller what the leader couldn't plan."""
+    if isinstance(cron, str) and isinstance(zone, str):
+        now = datetime.now(UTC)
+        slots_of(cron, zone, now, now, 1)
+
+
+class Schedule(Machine):
+    """
+    Schedules by name. Each puts one job for each of its slots. Programs use `add`, and workers use `work`.
+
+    :ivar jobs: the queues of these jobs. Each holds 10,000 at most, and further slots get no job.
+    """
+
+    jobs: Jobs[Slot] = Jobs(max_jobs=10_000)
+
+    _entries: dict[str, _Entry]
+    _dues: list[tuple[datetime, str]]  # Timers: due time and name of each planned schedule.
+    _unplanned: dict[str, int]  # A plan must have this ticket, so that a late or repeated one does nothing.
+    _last_ticket: int
+
+    @command
+    @before_sending(_require_known)
+    def add(
+        self,
+        name: str,
+        *,
+        every: timedelta | None = None,
+        cron: str | None = None,
+        zone: str = "UTC",
+        missed: Missed = "last",
+        queue: str = "",
+        grace: timedelta = GRACE,
+        attempts: int = ATTEMPTS,
+        backoff: timedelta = BACKOFF,
+    ) -> None:
+        """
+        Add a schedule, whose first slot is after now. Pass either `every` or `cron`.
+
+        If the schedule exists with the same arguments, nothing changes. With other arguments, it begins anew.
+
+        :param every: the slots are the multiples of this interval since 1970 in UTC. So an hour begins at minute 0.
+        :param cron: minute, hour, day, month and weekday, as in a crontab. A sixth field in front is the second.
+        :param zone: the time zone of `cron`, such as "Europe/Berlin".
+        :param missed: which slots get a job after the cluster was down: "all" (the latest 100), the "last", or "none".
+        :param grace: slots count as missed if the cluster is later than this.
+        :param queue: for the jobs. See `Jobs.put`, also for `attempts` and `backoff`.
+        :raises ValueError: an argument is wrong. Only a client checks `cron` and `zone`. If your command passes wrong
+            ones, `overview` shows the problem.
+        """
+        rule = _Rule(every, cron, zone, missed, queue, grace, attempts, backoff)
+        _require_valid(name, rule)
+        if name in self._entries and self._entries[name].rule == rule:
+            return
+        if not self.remove(name) and len(self._entries) >= MAX_SCHEDULES:
+            raise ValueError(f"there are {MAX_SCHEDULES} schedules already; remove one, or use delayed jobs")
+        self._entries[name] = _Entry(rule, self.now, None, "", 0)
+        self._advance(name)
+
+    @command
+    def remove(self, name: str) -> bool:
+        """Remove a schedule. The jobs that it has put stay. Return False if there is no such schedule."""
+        if name not in self._entries:
+            return False
+        self._set_due(name, None)
+        self._unplanned.pop(name, None)
+        del self._entries[name]
+        return True
+
+    @query
+    def overview(self, limit: int = 100) -> list[ScheduleInfo]:
+        """Return up to `limit` schedules, the oldest first."""
+        require_number("limit", limit, 0, MAX_ROWS)
+        return [_info(name, entry) for name, entry in islice(self._entries.items(), limit)]
+
+    @helper
+    def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[Slot]:
+        """Return the jobs of the schedules that use this queue, for a loop. See `Jobs.work`."""
+        return self.jobs.work(queue, lease=lease)
+
+    @command
+    def plan(self, plans: list[_Plan]) -> None:
+        """Record what the leader has computed. Clients can't call this."""
+        for plan in plans:
+            if self._unplanned.get(plan.name) == plan.ticket:
+                del self._unplanned[plan.name]
+                self._entries[plan.name].problem = plan.problem
+                self._put(plan.name, plan.slots)
+                self._set_due(plan.name, plan.due)
+
+    @on_leader(plan)
+    def _compute_plans(self) -> tuple[list[_Plan]] | None:
+        plans: list[_Plan] = []
+        for name, ticket in islice(self._unplanned.items(), MAX_PLANS):
+            entry = self._entries[name]
+            try:
+                slots, due = slots_of(entry.rule.cron or "", entry.rule.zone, entry.after, self.now, MAX_SLOTS)
+                plans.append(_Plan(name, ticket, slots, due, ""))
+            except ValueError as error:
+                plans.append(_Plan(name, ticket, [], self.now + REPLAN, str(error)[:500]))
+            # The leader sends no heartbeats meanwhile.
+            if sum(len(plan.slots) for plan in plans) >= MAX_SLOTS:
+                break
+        return (plans,) if plans else None
+
+    def wake_at(self) -> datetime | None:
+        return self._dues[0][0] if self._dues else None
+
+    def wake(self) -> None:
+        for due, name in timers.due(self._dues, self.now):
+            entry = self._entries[name]
+            # If the slot was missed, only the leader can say whether it was the last.
+            if entry.rule.cron is not None and not entry.problem and self.now - due <= entry.rule.grace:
+                self._put(name, [due])
+            self._advance(name)
+
+    def check(self) -> None:
+        dues = [(entry.due, name) for name, entry in self._entries.items() if entry.due is not None]
+        assert self._dues == sorted(dues), "the timers aren't those of the schedules"
+        assert {*self._unplanned} == {*self._entries} - {name for _, name in dues}, "a schedule has no next slot"
+        assert all(self._entries[name].after < due for due, name in dues), "a slot would get a second job"
+
+    def _advance(self, name: str) -> None:
+        """Put the jobs of an interval up to now, and set its timer. Leave a cron expression to the leader."""
+        entry = self._entries[name]
+        every = entry.rule.every
+        if every is None:
+            self._set_due(name, None)
+            self._unplanned[name] = self._last_ticket = self._last_ticket + 1
+            return
+        first, stop = (entry.after - EPOCH) // every + 1, (self.now - EPOCH) // every + 1
+        self._put(name, [EPOCH + number * every for number in range(first, stop)[-MAX_SLOTS:]])
+        self._set_due(name, EPOCH + stop * every)
+
+    def _put(self, name: str, slots: list[datetime]) -> None:
+        """Put the jobs for a schedule's next slots, which have passed."""
+        if not slots:
+            return
+        entry = self._entries[name]
+        rule, entry.after = entry.rule, slots[-1]
+        if rule.missed != "all" and self.now - slots[0] > rule.grace:
+            slots = slots[-1:] if rule.missed == "last" or self.now - slots[-1] <= rule.grace else []
+        for time in slots:
+            try:
+                self.jobs.put(Slot(name, time), queue=rule.queue, attempts=rule.attempts, backoff=rule.backoff)
+            except QueueFull:
+                entry.dropped += 1
+
+    def _set_due(self, name: str, due: datetime | None) -> None:
+        entry = self._entries[name]
+        if entry.due is not None:
+            timers.remove(self._dues, (entry.due, name))
+        entry.due = due
+        if due is not None:
+            timers.add(self._dues, (due, name))
+
+
+def _require_valid(name: str, rule: _Rule) -> None:
+    require_text("name", name)
+    require_text("zone", rule.zone)
+    if (rule.every is None) == (rule.cron is None):
+        raise ValueError("pass either `every`, such as timedelta(hours=1), or `cron`, such as '30 2 * * *'")
+    if rule.every is None:
+        require_text("cron", rule.cron)
+    else:
+        require_duration("every", rule.every, SECOND)
+        if rule.zone != "UTC":
+            raise ValueError(f"zone is {rule.zone!r}, but an interval has no time zone; use `cron`")
+    if rule.missed not in ("all", "last", "none"):
+        raise ValueError(f"missed is {rule.missed!r}; use 'all', 'last' or 'none'")
+    require_duration("grace", rule.grace, SECOND)
+    require_valid_job(rule.queue, rule.attempts, rule.backoff)
+
+
+def _info(name: str, entry: _Entry) -> ScheduleInfo:
+    rule, due = entry.rule, None if entry.problem else entry.due
+    return ScheduleInfo(
+        name, rule.every, rule.cron, rule.zone, rule.missed, rule.queue, due, entry.problem, entry.dropped
+    )
