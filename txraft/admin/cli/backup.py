@@ -8,16 +8,18 @@ servers of the old cluster refuse it, and it refuses them.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import functools
 import os
 import secrets
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import server_id
+from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client import AdminClient
 from txraft.admin.problems import NotSaved
@@ -239,26 +241,14 @@ class BackupFile:
 def restore(options: argparse.Namespace) -> int:
     """Run `raftctl restore`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
     find = functools.cache(find_state_machine)
-    try:
+    with checking_usage():
         config = _config(options, find)
         # Without a raft.conf, the new server gets the state machine of the backup.
         plugin = find(config.state_machine) if _is_configured(options) else None
         machine = plugin.build(config.machine_options) if plugin is not None else None
-    except ExceptionGroup as problems:
-        return _fail("\n".join(str(problem) for problem in problems.exceptions), 2)
-    except (ConfigError, ValueError) as error:
-        return _fail(str(error), 2)
-    try:
-        machine_id = id_of(plugin) if plugin is not None else ""
-        print(restore_backup(options.file, config, FileSystem(), machine_id, machine, "state_machine" in config.places))
-    except StorageError as error:
-        return _fail("\n".join([str(error), *getattr(error, "__notes__", ())]), 1)
+    machine_id = id_of(plugin) if plugin is not None else ""
+    print(restore_backup(options.file, config, FileSystem(), machine_id, machine, "state_machine" in config.places))
     return 0
-
-
-def _fail(problem: str, status: int) -> int:
-    print(f"raftctl: {problem}", file=sys.stderr)
-    return status
 
 
 def _is_configured(options: argparse.Namespace) -> bool:
@@ -324,13 +314,8 @@ def restore_backup(
         _check_state(path, blank_machine)
     except ValueError as error:
         raise StorageError(f"{path}: no server could start from this backup: {error}") from error
-    reader = _open(path)
-    try:
-        progress = _ReadProgress(reader.size)
-        restoration.make(reader, server, progress.show)
-        progress.clear()
-    finally:
-        reader.close()
+    with _opened(path) as reader, _progress(reader.size) as show:
+        restoration.make(reader, server, show)
     return (
         f"Done: {config.data_dir} has the state at entry {saved.last_index} of cluster {saved.cluster_id}. "
         f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with "
@@ -340,22 +325,13 @@ def restore_backup(
 
 def _verified(path: str) -> SnapshotMeta:
     """Check every checksum in the backup, and return what it contains."""
-    reader = _open(path)
-    try:
-        progress = _ReadProgress(reader.size)
-        meta = reader.verify(progress.show).meta
-        progress.clear()
-        return meta
-    finally:
-        reader.close()
+    with _opened(path) as reader, _progress(reader.size) as show:
+        return reader.verify(show).meta
 
 
 def _is_typed(path: str) -> bool:
-    reader = _open(path)
-    try:
+    with _opened(path) as reader:
         return is_typed_state(reader.next_chunk() or b"")
-    finally:
-        reader.close()
 
 
 def _check_state(path: str, machine: IStateMachine | None) -> None:
@@ -364,14 +340,11 @@ def _check_state(path: str, machine: IStateMachine | None) -> None:
 
     :raises ValueError: the sessions or the machine's state can't be read.
     """
-    reader = _open(path)
-    try:
+    with _opened(path) as reader:
         chunks = [chunk for chunk in iter(reader.next_chunk, None) if machine is not None]
         sessions = SessionTable()
         for chunk in iter(reader.next_sessions, None):
             sessions.add(chunk)
-    finally:
-        reader.close()
     if machine is not None:
         try:
             machine.restore(chunks)
@@ -381,24 +354,19 @@ def _check_state(path: str, machine: IStateMachine | None) -> None:
             raise ValueError(f"{problem}. Check `state_machine`") from error
 
 
-def _open(path: str) -> SnapshotFileReader:
+def _opened(path: str) -> contextlib.closing[SnapshotFileReader]:
     try:
-        return SnapshotFileReader(ReadOnlyFiles(), path)
+        return contextlib.closing(SnapshotFileReader(ReadOnlyFiles(), path))
     except FileNotFoundError:
         raise StorageError(f"{path}: no such file") from None
 
 
-class _ReadProgress:
-    """A progress bar for a reader that reports how many bytes it has read in all."""
-
-    def __init__(self, size: int) -> None:
-        self._bar = ProgressBar(sys.stderr, size)
-        self._done = 0
-        self.clear = self._bar.clear
-
-    def show(self, done: int, _: int) -> None:
-        self._bar.add(done - self._done)
-        self._done = done
+@contextlib.contextmanager
+def _progress(size: int) -> Iterator[Callable[[int, int], None]]:
+    """Show a progress bar for a reader that reports how many bytes it has read in all."""
+    bar = ProgressBar(sys.stderr, size)
+    yield lambda done, _: bar.add(done - bar.done)
+    bar.clear()
 
 
 def new_server(saved: SnapshotMeta, identity: Identity) -> NewServer:

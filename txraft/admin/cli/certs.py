@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.admin.private_files import read_private, write_private
 from txraft.errors import ConfigError
 from txraft.net.addresses import format_address, parse_address
@@ -30,22 +30,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "raft.conf."
     )
     parser.add_argument("servers", metavar="SERVER_ID", nargs="*", type=_server_id, help="such as 10.0.0.1:29922")
-    parser.add_argument(
-        "--client",
-        metavar="NAME",
-        action="append",
-        default=[],
-        type=client_name,
-        help="make a certificate for a client; can be repeated",
-    )
-    parser.add_argument(
-        "--operator",
-        metavar="NAME",
-        action="append",
-        default=[],
-        type=client_name,
-        help="make a certificate for an operator, who may change the cluster; can be repeated",
-    )
+    for flag, whose in (("--client", "a client"), ("--operator", "an operator, who may change the cluster")):
+        text = f"make a certificate for {whose}; can be repeated"
+        parser.add_argument(flag, metavar="NAME", action="append", default=[], type=client_name, help=text)
     parser.add_argument("--dir", default="certs", help="where to write them (default: %(default)s)")
     parser.add_argument(
         "--days", type=_days, default=DAYS, help="how long they are valid (default: %(default)s, which is 27 months)"
@@ -55,22 +42,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Return the exit status: 0 for success, 1 if a file can't be read or written, 2 if nobody needs a certificate."""
     if not options.servers and not options.client and not options.operator:
-        said = "raftctl: name the servers by their ids, such as 10.0.0.1:29922, or use --client or --operator NAME"
-        print(said, file=sys.stderr)
-        return 2
+        raise WrongUsage("name the servers by their ids, such as 10.0.0.1:29922, or use --client or --operator NAME")
     if both := sorted({*options.client} & {*options.operator}):
-        print(f"raftctl: {both[0]} can't be a client and an operator; use two names", file=sys.stderr)
-        return 2
+        raise WrongUsage(f"{both[0]} can't be a client and an operator; use two names")
     authority = os.path.join(options.dir, "ca.pem")
     is_new = not os.path.lexists(authority)
-    try:
+    with writing_files():
         made = write_certificates(options.dir, options.servers, options.client, options.days, options.operator)
-    except ConfigError as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 1
-    except OSError as error:
-        print(f"raftctl: can't write {error.filename2 or error.filename}: {error.strerror}", file=sys.stderr)
-        return 1
     if is_new:
         print(
             f"{authority}: this is a new authority (CA). If your cluster already has one, it refuses these "
@@ -176,11 +154,9 @@ def _write(directory: str, name: str, pair: Pair) -> None:
     write_private(os.path.join(directory, f"{name}.pem"), pair.certificate, replace=True, mode=0o644)
 
 
+@checking_argument()
 def _server_id(text: str) -> str:
-    try:
-        return format_address(*parse_address(text, None))
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    return format_address(*parse_address(text, None))
 
 
 def client_name(text: str) -> str:

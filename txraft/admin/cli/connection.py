@@ -19,6 +19,7 @@ from typing import Any
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
+from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoints
 from txraft.admin.private_files import read_token
@@ -96,17 +97,13 @@ def server_id(text: str) -> str:
 
 def new_path(text: str) -> str:
     """Return the path of a file or directory to create. `~` and `$HOME` work as in raft.conf. For argparse."""
-    try:
+    with checking_argument(repr(text)):
         return parse_path(expand(text))
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} {error}") from None
 
 
+@checking_argument()
 def _address(text: str, default_port: int) -> str:
-    try:
-        return format_address(*parse_address(text, default_port))
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    return format_address(*parse_address(text, default_port))
 
 
 def _seconds(text: str) -> float:
@@ -216,14 +213,12 @@ def run(options: argparse.Namespace, work: Work, screen: Screen | None = None) -
     """Run a command with a client for the cluster that `options` name. Starts the reactor. Return the exit status."""
     screen = screen or Screen(sys.stdout, sys.stderr, options.json)
     try:
-        target = target_of(options)
-        make_http = http_maker(target.tls_dir, target.accept_no_tls)
-    except ExceptionGroup as problems:
-        for problem in problems.exceptions:
-            screen.say(str(problem))
-        return 2
-    except ConfigError as error:
-        screen.say(str(error))
+        with checking_usage():
+            target = target_of(options)
+            make_http = http_maker(target.tls_dir, target.accept_no_tls)
+    except WrongUsage as error:
+        for line in str(error).split("\n"):
+            screen.say(line)
         return 2
     return run_reactor(
         lambda reactor: carry_out(work, target, screen, make_http(reactor), reactor, options.timeout), screen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import pathlib
 import shlex
 import signal
 import socket
@@ -102,9 +103,8 @@ def run(options: argparse.Namespace) -> int:
         write_configurations(options.dir, servers, options.machine, plugin, options.tls)
         tls_dir = os.path.join(options.dir, "certs", OPERATOR) if options.tls else None
         make_http = connection.http_maker(tls_dir)
-    except (OSError, ValueError, ConfigError) as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 1
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     use_monotonic_clock(reactor)
     asker = Asker(make_http(reactor), reactor)
     advice = how_to_connect(options.machine, plugin, servers, tls_dir)
@@ -269,7 +269,7 @@ def write_configurations(
     texts = {
         server.config_path: config_text(server, servers, machine, plugin, encrypts, clients_too) for server in servers
     }
-    if any(path not in texts or _read(path) != texts[path] for path in found):
+    if any(path not in texts or pathlib.Path(path).read_text("utf-8") != texts[path] for path in found):
         raise ValueError(
             f"{directory} holds a cluster with other --machine, --nodes, --base-port or --tls; use the same "
             "options as before, remove the directory, or choose another --dir"
@@ -298,11 +298,6 @@ def check_ports(servers: Sequence[Server]) -> None:
             except OSError as error:
                 reason = os.strerror(error.errno or 0)
                 raise ValueError(f"port {port}, for {server.name}: {reason}; choose another --base-port") from error
-
-
-def _read(path: str) -> str:
-    with open(path, encoding="utf-8") as file:
-        return file.read()
 
 
 # -- processes

@@ -7,10 +7,10 @@ import os
 import pathlib
 import shlex
 import shutil
-import sys
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
+from txraft.admin.cli.mistakes import checking_argument, writing_files
 from txraft.config.keys import KEYS
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
 from txraft.config.values import unwrap
@@ -62,14 +62,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run `raftctl init`. Return the exit status."""
     servers = list(dict.fromkeys(address for given in options.servers for address in given))
-    try:
+    with writing_files():
         lines = _write_cluster(options, servers) if servers else _write_one(options)
-    except ConfigError as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 1
-    except OSError as error:
-        print(f"raftctl: can't write {error.filename2 or error.filename}: {error.strerror}", file=sys.stderr)
-        return 1
     print("\n".join(lines))
     return 0
 
@@ -192,10 +186,8 @@ def _common_lines(options: argparse.Namespace, place: int = 0) -> str:
 
 def _addresses(text: str) -> list[Address]:
     """Return the servers in one argument, which may have commas between them. For argparse."""
-    try:
+    with checking_argument():
         found = [parse_address(part, int(KEYS["rpc_port"].default or 0)) for part in text.split(",") if part]
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
     if any(is_wildcard(host) for host, _ in found):
         raise argparse.ArgumentTypeError(f"{text!r} means all addresses; name the one that other servers can reach")
     return found
@@ -205,12 +197,10 @@ def _value_of(key: str) -> Callable[[str], str]:
     """Return a function for argparse that checks a text as the value of a key."""
 
     def checked(text: str) -> str:
-        try:
+        with checking_argument(repr(text)):
             if "'" in text or not text.isprintable():
                 raise ValueError("has a quote or an invisible character; choose a plain name")
             KEYS[key].kind.parse(text)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(f"{text!r} {error}") from None
         return text
 
     return checked

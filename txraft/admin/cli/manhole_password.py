@@ -6,8 +6,8 @@ import argparse
 import getpass
 import sys
 
+from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.manhole.passwords import write_password
-from txraft.errors import ConfigError
 from txraft.sessions.passwords import check_password, check_user
 
 
@@ -22,16 +22,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Return the exit status: 0 for success, 1 if the file can't be written, 2 if the user or password is invalid."""
-    try:
+    with checking_usage():
         check_user(options.user)
         password = ask_password(options.user)
-        write_password(options.file, options.user, password)
-    except ValueError as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 2
-    except (ConfigError, OSError) as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 1
+    write_password(options.file, options.user, password)
     print(f"{options.user} can now log in with this password. It is stored as a hash in {options.file}.")
     return 0
 

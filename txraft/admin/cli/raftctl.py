@@ -12,6 +12,8 @@ import sys
 from collections.abc import Container, Sequence
 
 from txraft import __version__
+from txraft.admin.cli.mistakes import WrongUsage
+from txraft.errors import TxraftError
 
 COMMANDS = {
     "health": ("txraft.admin.cli.status", "say whether the cluster is well, and what to do"),
@@ -44,7 +46,8 @@ COMMANDS = {
 The module and the line of help for each command.
 
 A module with one command has `add_arguments(parser)` and `run(options)`. One with several has `add_NAME_arguments` and
-`NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for.
+`NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for. It may
+also raise an exception; see `mistakes`.
 """
 
 
@@ -107,6 +110,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parse(arguments)
     try:
         status: int = options.run(options)
+    except (TxraftError, OSError) as error:
+        print(f"raftctl: {error}", *getattr(error, "__notes__", ()), sep="\n", file=sys.stderr)
+        return 2 if isinstance(error, WrongUsage) else 1
     except KeyboardInterrupt:
         # The terminal shows "^C" in front of this.
         print("\nraftctl: interrupted", file=sys.stderr)

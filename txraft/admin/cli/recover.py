@@ -26,6 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import attrs
 
 from txraft.admin.cli.failing import CannotRecover, failing_entries, wait, without
+from txraft.admin.cli.mistakes import checking_usage
 from txraft.config.disk import make_store
 from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
@@ -36,7 +37,6 @@ from txraft.core.cluster_id import next_epoch, recoveries
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
-from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
 from txraft.node.log_lines import sentence
@@ -80,7 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run `raftctl recover`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
     find, path = functools.cache(find_state_machine), options.config or default_file()
-    try:
+    with checking_usage():
         # Only `--skip-failing` needs the class of an embedded server, which may be hard to import.
         embedded = machine_overrides(path)
         if embedded and not options.skip_failing:
@@ -88,23 +88,11 @@ def run(options: argparse.Namespace) -> int:
         else:
             config = load_config(path, embedded, lambda wanted: str(find(wanted).name))
         members = [_member(text, config) for text in options.members.split(",") if text.strip()]
-    except ExceptionGroup as problems:
-        return _fail("\n".join(str(problem) for problem in problems.exceptions), 2)
-    except (ConfigError, ValueError) as error:
-        return _fail(str(error), 2)
-    try:
-        return _recover(config, members, find(config.state_machine), options.skip_failing)
-    except (TxraftError, CannotRecover, OSError) as error:
-        return _fail(str(error), 1)
+    return _recover(config, members, find(config.state_machine), options.skip_failing)
 
 
 def _member(text: str, config: Config) -> str:
     return format_address(*parse_address(text.strip(), config.rpc_port))
-
-
-def _fail(problem: str, status: int) -> int:
-    print(f"raftctl: {problem}", file=sys.stderr)
-    return status
 
 
 def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, skips_failing: bool) -> int:
@@ -131,7 +119,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, sk
             return 0
         print("\n".join(_account(plan, config)))
         if not _is_confirmed(config.cluster_name):
-            return _fail("not confirmed; nothing was changed", 1)
+            raise CannotRecover("not confirmed; nothing was changed")
         carry_out(plan, store)
     finally:
         store.close()

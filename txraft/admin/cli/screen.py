@@ -28,22 +28,22 @@ class ProgressBar:
     def __init__(self, stream: TextIO, total: int, seconds: Callable[[], float] = time.monotonic) -> None:
         self._stream = stream
         self._total = total
-        self._done = 0
+        self.done = 0
         self._seconds = seconds
         self._started = seconds()
         self._drawn: float | None = None
 
     def add(self, size: int) -> None:
         """Advance the bar by `size` bytes."""
-        self._done += size
+        self.done += size
         now = self._seconds()
         if self._stream.isatty() and (self._drawn is None or now - self._drawn >= BAR_EVERY_S):
             self._drawn = now
             self._draw(now)
 
     def _draw(self, now: float) -> None:
-        part = min(1.0, self._done / self._total) if self._total else 1.0
-        rate = self._done / max(now - self._started, 0.001) / (1 << 20)
+        part = min(1.0, self.done / self._total) if self._total else 1.0
+        rate = self.done / max(now - self._started, 0.001) / (1 << 20)
         bar = f"{'#' * round(part * BAR_WIDTH):<{BAR_WIDTH}}"
         self._stream.write(f"\r[{bar}] {part:4.0%} of {self._total / (1 << 20):.1f} MiB, {rate:.0f} MiB/s ")
         self._stream.flush()

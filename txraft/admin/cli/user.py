@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import Any
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.manhole_password import ask_password
+from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Answer
 from txraft.sessions.passwords import PasswordHash, check_user
@@ -69,12 +69,9 @@ def run(options: argparse.Namespace) -> int:
     """Run `raftctl user`. Return the exit status."""
     if options.action == "list":
         return connection.run(options, _list)
-    try:
+    with checking_usage():
         check_user(options.name)
         body = _body(options)
-    except ValueError as error:
-        print(f"raftctl: {error}", file=sys.stderr)
-        return 2
     return connection.run(options, lambda client, screen: change(client, screen, options.action, body))
 
 
