@@ -19,6 +19,10 @@ AMBUSHES = (
 """Pairs of a role and what happens to the server that takes it. See `Faults.do_ambush`."""
 
 
+def _read_weights(text: str) -> Mapping[str, int]:
+    return {kind: int(weight) for kind, weight in (word.split("=") for word in text.split())}
+
+
 @attrs.frozen
 class Profile:
     """
@@ -29,7 +33,7 @@ class Profile:
     :ivar spares: numbers of additional servers that belong to no cluster until they are added. Each run draws one.
     :ivar requests_per_s: mean number of client requests. They come in bursts of up to `burst`.
     :ivar faults_per_s: mean number of faults.
-    :ivar weights: relative frequency of each kind of fault.
+    :ivar weights: relative frequency of each kind of fault, written as "crash=2 start=6".
     """
 
     seconds: float = 12.0
@@ -49,38 +53,11 @@ class Profile:
     ambushes: tuple[tuple[str, str], ...] = AMBUSHES
     at_leader: float = 0.3
     """Share of faults that hit the server with a certain role, mostly the leader, and not a random one."""
-    weights: tuple[tuple[str, int], ...] = (
-        ("crash", 2),
-        ("start", 6),
-        ("crash-all", 1),
-        ("bounce", 3),
-        ("halt", 2),
-        ("isolate", 1),
-        ("blip", 4),
-        ("bridge", 1),
-        ("ring", 1),
-        ("cut", 2),
-        ("heal", 6),
-        ("reset", 2),
-        ("replay", 4),
-        ("network", 4),
-        ("disk", 5),
-        ("fail-disk", 3),
-        ("pause", 1),
-        ("resume", 3),
-        ("hiccup", 4),
-        ("strand", 2),
-        ("snapshot", 4),
-        ("clock", 1),
-        ("slow-apply", 2),
-        ("stumble", 1),
-        ("fill-disk", 1),
-        ("rot", 2),
-        ("lose-write", 2),
-        ("lose-segment", 1),
-        ("wipe", 2),
-        ("clone", 2),
-        ("wrong-cluster", 2),
+    weights: Mapping[str, int] = attrs.field(
+        default="crash=2 start=6 crash-all=1 bounce=3 halt=2 isolate=1 blip=4 bridge=1 ring=1 cut=2 heal=6 reset=2 "
+        "replay=4 network=4 disk=5 fail-disk=3 pause=1 resume=3 hiccup=4 strand=2 snapshot=4 clock=1 "
+        "slow-apply=2 stumble=1 fill-disk=1 rot=2 lose-write=2 lose-segment=1 wipe=2 clone=2 wrong-cluster=2",
+        converter=_read_weights,
     )
     may_lose_time: bool = False
     """Whether a run with leases restarts or pauses servers."""
@@ -88,7 +65,7 @@ class Profile:
     @property
     def has_rollbacks(self) -> bool:
         """Whether disks go back to older copies. Only servers with checksums notice all that follows from it."""
-        return "copy-disks" in dict(self.weights)
+        return "copy-disks" in self.weights
 
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
@@ -100,33 +77,9 @@ PROFILES = {
     "members": Profile(
         servers=(1, 2, 3, 3, 5),
         spares=(1, 2, 3),
-        weights=(
-            ("change", 12),
-            ("transfer", 5),
-            ("crash", 2),
-            ("start", 3),
-            ("crash-all", 1),
-            ("bounce", 3),
-            ("halt", 2),
-            ("isolate", 2),
-            ("blip", 5),
-            ("cut", 1),
-            ("heal", 5),
-            ("reset", 1),
-            ("replay", 2),
-            ("network", 2),
-            ("disk", 3),
-            ("fail-disk", 1),
-            ("resume", 2),
-            ("hiccup", 3),
-            ("strand", 1),
-            ("slow-apply", 1),
-            ("rot", 1),
-            ("lose-write", 1),
-            ("wipe", 1),
-            ("clone", 1),
-            ("wrong-cluster", 1),
-        ),
+        weights="change=12 transfer=5 crash=2 start=3 crash-all=1 bounce=3 halt=2 isolate=2 blip=5 cut=1 heal=5 "
+        "reset=1 replay=2 network=2 disk=3 fail-disk=1 resume=2 hiccup=3 strand=1 slow-apply=1 rot=1 "
+        "lose-write=1 wipe=1 clone=1 wrong-cluster=1",
     ),
     # Leaders remove themselves, and are hit before others know of it.
     "removals": Profile(
@@ -137,19 +90,7 @@ PROFILES = {
         faults_per_s=12.0,
         at_leader=0.5,
         ambushes=(("new-membership", "cut"), ("new-membership", "mute"), ("new-membership", "kill")),
-        weights=(
-            ("change", 14),
-            ("renew", 4),
-            ("ambush", 6),
-            ("transfer", 2),
-            ("bounce", 3),
-            ("blip", 3),
-            ("hiccup", 3),
-            ("disk", 2),
-            ("heal", 2),
-            ("network", 1),
-            ("snapshot", 1),
-        ),
+        weights="change=14 renew=4 ambush=6 transfer=2 bounce=3 blip=3 hiccup=3 disk=2 heal=2 network=1 snapshot=1",
     ),
     # Wiped servers are added again. They get the whole log in small pieces, so they go through each old membership.
     "rejoins": Profile(
@@ -160,7 +101,7 @@ PROFILES = {
         limits={"max_append_bytes": 150, "max_inflight_bytes": 400, "snapshot_log_bytes": 1 << 20},
         faults_per_s=8.0,
         at_leader=0.1,
-        weights=(("renew", 10), ("change", 6), ("bounce", 6), ("blip", 3), ("isolate", 1), ("heal", 2), ("disk", 1)),
+        weights="renew=10 change=6 bounce=6 blip=3 isolate=1 heal=2 disk=1",
     ),
     # Any server loses its disk at any time, and `servers` is edited. Operators remove some servers and add them again.
     "founding": Profile(
@@ -170,28 +111,15 @@ PROFILES = {
         late_founders=0.3,
         requests_per_s=20.0,
         faults_per_s=6.0,
-        weights=(
-            ("lose-disk", 2),
-            ("edit-servers", 2),
-            ("change", 6),
-            ("renew", 4),
-            ("bounce", 6),
-            ("halt", 1),
-            ("crash", 1),
-            ("start", 3),
-            ("blip", 4),
-            ("isolate", 1),
-            ("heal", 3),
-            ("disk", 1),
-            ("snapshot", 1),
-        ),
+        weights="lose-disk=2 edit-servers=2 change=6 renew=4 bounce=6 halt=1 crash=1 start=3 blip=4 isolate=1 heal=3 "
+        "disk=1 snapshot=1",
     ),
     # Leaders add servers that may not even run, and lead long enough to notice.
     "newcomers": Profile(
         servers=(1, 3),
         spares=(2,),
         faults_per_s=1.5,
-        weights=(("change", 6), ("crash", 2), ("start", 1), ("disk", 2), ("blip", 2), ("network", 1), ("heal", 1)),
+        weights="change=6 crash=2 start=1 disk=2 blip=2 network=1 heal=1",
     ),
     # Leadership transfers to servers that crash, are cut off, or get the request again later.
     "handovers": Profile(
@@ -200,70 +128,21 @@ PROFILES = {
         faults_per_s=35.0,
         at_leader=0.5,
         ambushes=(("new-pre-candidate", "crown"),),
-        weights=(
-            ("transfer", 20),
-            ("ambush", 10),
-            ("change", 3),
-            ("replay", 20),
-            ("bounce", 14),
-            ("hiccup", 5),
-            ("blip", 5),
-            ("network", 3),
-            ("heal", 3),
-            ("disk", 2),
-            ("reset", 1),
-        ),
+        weights="transfer=20 ambush=10 change=3 replay=20 bounce=14 hiccup=5 blip=5 network=3 heal=3 disk=2 reset=1",
     ),
     "crashes": Profile(
-        weights=(
-            ("crash", 4),
-            ("start", 8),
-            ("crash-all", 1),
-            ("bounce", 8),
-            ("halt", 8),
-            ("disk", 6),
-            ("fail-disk", 6),
-            ("rot", 3),
-            ("stumble", 4),
-            ("fill-disk", 2),
-            ("lose-write", 4),
-            ("lose-segment", 3),
-            ("slow-apply", 1),
-            ("blip", 2),
-            ("strand", 1),
-            ("heal", 1),
-        ),
+        weights="crash=4 start=8 crash-all=1 bounce=8 halt=8 disk=6 fail-disk=6 rot=3 stumble=4 fill-disk=2 "
+        "lose-write=4 lose-segment=3 slow-apply=1 blip=2 strand=1 heal=1",
     ),
     "partitions": Profile(
         faults_per_s=20.0,
-        weights=(
-            ("isolate", 2),
-            ("blip", 6),
-            ("bridge", 2),
-            ("ring", 1),
-            ("cut", 4),
-            ("heal", 7),
-            ("network", 3),
-            ("replay", 3),
-            ("reset", 2),
-            ("strand", 2),
-            ("resume", 2),
-        ),
+        weights="isolate=2 blip=6 bridge=2 ring=1 cut=4 heal=7 network=3 replay=3 reset=2 strand=2 resume=2",
     ),
     "late": Profile(
         servers=(3, 5),
         requests_per_s=10.0,
         faults_per_s=10.0,
-        weights=(
-            ("replay", 12),
-            ("network", 3),
-            ("strand", 2),
-            ("resume", 2),
-            ("isolate", 2),
-            ("cut", 2),
-            ("heal", 5),
-            ("disk", 1),
-        ),
+        weights="replay=12 network=3 strand=2 resume=2 isolate=2 cut=2 heal=5 disk=1",
     ),
     "calm": Profile(faults_per_s=0.5, requests_per_s=220.0),
     # Few faults before the ending, so that the ending's faults hit a working leader.
@@ -271,41 +150,21 @@ PROFILES = {
         seconds=2.0,
         servers=(5,),
         faults_per_s=1.0,
-        weights=(("disk", 2), ("network", 1), ("hiccup", 1)),
+        weights="disk=2 network=1 hiccup=1",
     ),
     # Many elections. Each leader leaves uncommitted entries in a few logs.
     "elections": Profile(
         servers=(3, 5, 5),
         faults_per_s=20.0,
         at_leader=0.7,
-        weights=(
-            ("blip", 5),
-            ("ambush", 8),
-            ("usurp", 4),
-            ("oversleep", 3),
-            ("cut", 3),
-            ("heal", 5),
-            ("bounce", 5),
-            ("hiccup", 5),
-            ("disk", 3),
-            ("network", 2),
-            ("replay", 2),
-        ),
+        weights="blip=5 ambush=8 usurp=4 oversleep=3 cut=3 heal=5 bounce=5 hiccup=5 disk=3 network=2 replay=2",
     ),
     # Many messages at once, which are delayed, duplicated, reordered or lost.
     "traffic": Profile(
         seconds=8.0,
         requests_per_s=120.0,
         at_leader=0.5,
-        weights=(
-            ("network", 8),
-            ("replay", 8),
-            ("reset", 4),
-            ("hiccup", 6),
-            ("blip", 4),
-            ("disk", 4),
-            ("slow-apply", 3),
-        ),
+        weights="network=8 replay=8 reset=4 hiccup=6 blip=4 disk=4 slow-apply=3",
     ),
     # Few faults, but each at the worst moment, as in the Raft paper's Figure 8.
     "ambushes": Profile(
@@ -315,66 +174,27 @@ PROFILES = {
         faults_per_s=3.0,
         at_leader=1.0,
         ambushes=(("new-leader", "cut"), ("new-leader", "cut"), ("new-candidate", "cut")),
-        weights=(("ambush", 3), ("hiccup", 2)),
+        weights="ambush=3 hiccup=2",
     ),
     # Servers start with foreign or empty disks while others have just restarted.
     "strangers": Profile(
         seconds=6.0,
         servers=(3,),
-        weights=(
-            ("wrong-cluster", 6),
-            ("forge", 6),
-            ("wipe", 3),
-            ("clone", 1),
-            ("crash", 4),
-            ("start", 3),
-            ("bounce", 6),
-            ("isolate", 3),
-            ("heal", 3),
-        ),
+        weights="wrong-cluster=6 forge=6 wipe=3 clone=1 crash=4 start=3 bounce=6 isolate=3 heal=3",
     ),
     "disks": Profile(
         faults_per_s=20.0,
         at_leader=0.5,
-        weights=(
-            ("disk", 14),
-            ("hiccup", 6),
-            ("blip", 5),
-            ("bounce", 4),
-            ("halt", 5),
-            ("fail-disk", 5),
-            ("slow-apply", 3),
-        ),
+        weights="disk=14 hiccup=6 blip=5 bounce=4 halt=5 fail-disk=5 slow-apply=3",
     ),
     # Logs are compacted while followers are behind, and servers crash while they take, send or install a snapshot.
     "snapshots": Profile(
         servers=(3, 3, 5),
         requests_per_s=60.0,
         at_leader=0.4,
-        weights=(
-            ("snapshot", 14),
-            ("slow-snapshots", 5),
-            ("fail-snapshot", 4),
-            ("halt-snapshot", 8),
-            ("garble", 4),
-            ("isolate", 3),
-            ("blip", 5),
-            ("heal", 7),
-            ("bounce", 6),
-            ("halt", 8),
-            ("crash", 2),
-            ("start", 5),
-            ("fail-disk", 3),
-            ("disk", 4),
-            ("network", 3),
-            ("replay", 3),
-            ("reset", 3),
-            ("hiccup", 2),
-            ("rot", 3),
-            ("lose-write", 1),
-            ("strand", 2),
-            ("resume", 2),
-        ),
+        weights="snapshot=14 slow-snapshots=5 fail-snapshot=4 halt-snapshot=8 garble=4 isolate=3 blip=5 heal=7 "
+        "bounce=6 halt=8 crash=2 start=5 fail-disk=3 disk=4 network=3 replay=3 reset=3 hiccup=2 rot=3 "
+        "lose-write=1 strand=2 resume=2",
     ),
     # Snapshots that take long, and new leaders before they have arrived.
     "laggards": Profile(
@@ -382,22 +202,8 @@ PROFILES = {
         spares=(0, 1),
         requests_per_s=80.0,
         faults_per_s=8.0,
-        weights=(
-            ("lag", 12),
-            ("overtake", 10),
-            ("slow-snapshots", 5),
-            ("snapshot", 2),
-            ("blip", 3),
-            ("bounce", 3),
-            ("halt-snapshot", 3),
-            ("garble", 3),
-            ("change", 3),
-            ("transfer", 3),
-            ("reset", 2),
-            ("network", 3),
-            ("heal", 3),
-            ("disk", 1),
-        ),
+        weights="lag=12 overtake=10 slow-snapshots=5 snapshot=2 blip=3 bounce=3 halt-snapshot=3 garble=3 change=3 "
+        "transfer=3 reset=2 network=3 heal=3 disk=1",
     ),
     # Clients repeat commands of unknown outcome, also at servers that were restored from a snapshot.
     "sessions": Profile(
@@ -407,24 +213,8 @@ PROFILES = {
         has_sessions=True,
         limits=SESSION_LIMITS,
         at_leader=0.5,
-        weights=(
-            ("snapshot", 8),
-            ("bounce", 8),
-            ("blip", 8),
-            ("usurp", 3),
-            ("transfer", 4),
-            ("hiccup", 4),
-            ("lag", 4),
-            ("heal", 6),
-            ("isolate", 2),
-            ("network", 3),
-            ("replay", 2),
-            ("disk", 3),
-            ("halt", 3),
-            ("slow-apply", 2),
-            ("crash", 1),
-            ("start", 2),
-        ),
+        weights="snapshot=8 bounce=8 blip=8 usurp=3 transfer=4 hiccup=4 lag=4 heal=6 isolate=2 network=3 replay=2 "
+        "disk=3 halt=3 slow-apply=2 crash=1 start=2",
     ),
     # Leases end by the cluster's elapsed time, under new leaders and wrong clocks.
     "leases": Profile(
@@ -435,7 +225,7 @@ PROFILES = {
         has_leases=True,
         faults_per_s=3.0,
         at_leader=0.6,
-        weights=(("set-clock", 4), ("blip", 8), ("isolate", 2), ("heal", 6), ("transfer", 4), ("snapshot", 2)),
+        weights="set-clock=4 blip=8 isolate=2 heal=6 transfer=4 snapshot=2",
     ),
     # No lease ends early, although servers crash, are paused, and receive snapshots.
     "lease-crashes": Profile(
@@ -447,18 +237,7 @@ PROFILES = {
         may_lose_time=True,
         faults_per_s=4.0,
         at_leader=0.5,
-        weights=(
-            ("bounce", 8),
-            ("crash-all", 1),
-            ("start", 6),
-            ("hiccup", 6),
-            ("oversleep", 2),
-            ("blip", 3),
-            ("lag", 3),
-            ("snapshot", 2),
-            ("transfer", 2),
-            ("set-clock", 1),
-        ),
+        weights="bounce=8 crash-all=1 start=6 hiccup=6 oversleep=2 blip=3 lag=3 snapshot=2 transfer=2 set-clock=1",
     ),
     # Disks go back to older copies, so that servers vote twice and committed entries are lost.
     "rollbacks": Profile(
@@ -466,17 +245,7 @@ PROFILES = {
         servers=(2, 3, 3, 5),
         faults_per_s=4.0,
         at_leader=0.2,
-        weights=(
-            ("copy-disks", 6),
-            ("roll-back", 2),
-            ("fork", 3),
-            ("bounce", 4),
-            ("blip", 3),
-            ("hiccup", 2),
-            ("snapshot", 6),
-            ("lag", 2),
-            ("transfer", 2),
-        ),
+        weights="copy-disks=6 roll-back=2 fork=3 bounce=4 blip=3 hiccup=2 snapshot=6 lag=2 transfer=2",
     ),
     # Snapshots take long or fail until the log is full. Then leaders refuse commands, and followers write no entries.
     "full-logs": Profile(
@@ -484,27 +253,8 @@ PROFILES = {
         requests_per_s=80.0,
         limits={"snapshot_log_bytes": 100, "snapshot_ratio": 0, "snapshot_log_limit": 1},
         at_leader=0.3,
-        weights=(
-            ("fill-disk", 3),
-            ("slow-snapshots", 10),
-            ("fail-snapshot", 12),
-            ("garble", 3),
-            ("halt-snapshot", 3),
-            ("blip", 6),
-            ("bounce", 5),
-            ("usurp", 3),
-            ("transfer", 3),
-            ("hiccup", 4),
-            ("lag", 4),
-            ("heal", 5),
-            ("halt", 3),
-            ("crash", 2),
-            ("start", 4),
-            ("disk", 2),
-            ("network", 2),
-            ("replay", 2),
-            ("reset", 2),
-        ),
+        weights="fill-disk=3 slow-snapshots=10 fail-snapshot=12 garble=3 halt-snapshot=3 blip=6 bounce=5 usurp=3 "
+        "transfer=3 hiccup=4 lag=4 heal=5 halt=3 crash=2 start=4 disk=2 network=2 replay=2 reset=2",
     ),
     # A single server with large records, and crashes in the middle of many of them.
     "one": Profile(
@@ -512,15 +262,7 @@ PROFILES = {
         requests_per_s=150.0,
         burst=60,
         faults_per_s=6.0,
-        weights=(
-            ("bounce", 6),
-            ("halt", 10),
-            ("stumble", 3),
-            ("disk", 4),
-            ("fail-disk", 3),
-            ("hiccup", 2),
-            ("slow-apply", 2),
-        ),
+        weights="bounce=6 halt=10 stumble=3 disk=4 fail-disk=3 hiccup=2 slow-apply=2",
     ),
 }
 

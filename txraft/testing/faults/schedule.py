@@ -97,7 +97,7 @@ def _draw_asked(rng: random.Random) -> str:
 
 
 def _draw_faults(rng: random.Random, profile: Profile, end_ms: int, ids: Sequence[str]) -> Iterable[Action]:
-    kinds, weights = zip(*profile.weights, strict=True)
+    kinds, weights = zip(*profile.weights.items(), strict=True)
     for at_ms in _times(rng, profile.faults_per_s, end_ms):
         kind = rng.choices(kinds, weights)[0]
         target = rng.choice(ids) if rng.random() >= profile.at_leader else rng.choices(ROLES, (3, 1))[0]
