@@ -10,7 +10,6 @@ from urllib.parse import quote, urlencode
 import pytest
 
 from tests.support.http import ORIGINAL_CHANGES, Admin, follower_of, started
-from txraft.admin.http.page import PATHS
 from txraft.errors import CommandRefused
 
 FORM = "application/x-www-form-urlencoded"
@@ -245,7 +244,7 @@ def test_errors_are_never_html(text):
     assert post(admin, "/add_server", server=text).startswith("INVALID_SERVER")
 
 
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("path", ["/", "/stat"])
 def test_a_page_needs_only_files_of_its_own_server_and_has_no_inline_code(path):
     _, admin = started(size=1)
     answer = admin.ask("GET", path)

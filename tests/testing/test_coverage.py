@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.testing.not_simulated import IN_PART, OUTSIDE
 from txraft.core.change import CatchUp, Change, Reconfiguration
 from txraft.core.errors import InvariantBroken
 from txraft.core.follower import Follower
@@ -18,7 +19,7 @@ from txraft.core.raft import STRANGER_TIMEOUTS, Raft
 from txraft.core.role import Role
 from txraft.errors import OutcomeUnknown
 from txraft.testing.coverage import EVERYTHING, missing
-from txraft.testing.coverage.catalogue import IN_PART, OUTSIDE, SITUATIONS
+from txraft.testing.coverage.catalogue import SITUATIONS
 from txraft.testing.coverage.cells import CELLS, IMPOSSIBLE, OUTCOMES, ROLES
 from txraft.testing.coverage.watch import Coverage
 from txraft.testing.simulation import Options, Simulation

@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
-from txraft.errors import ConfigError
 from txraft.testing.campaign import Failure, Totals, add_to_ledger, ledger_totals, run_seeds
 from txraft.testing.coverage import EVERYTHING, missing
 from txraft.testing.faults.profiles import ALL, PROFILES
@@ -95,11 +94,7 @@ def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) 
     """Run the seeds and print the results. Return the exit status: 0 if no safety property was violated, else 1."""
     machine_options = tuple(options.option)
     if options.machine:
-        try:
-            find_simulated(options.machine, dict(machine_options))
-        except ConfigError as error:
-            print(f"raftctl: {error}", file=sys.stderr)
-            return 1
+        find_simulated(options.machine, dict(machine_options))
     first_seed, limit = _seeds(options)
     seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None

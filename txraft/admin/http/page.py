@@ -22,8 +22,6 @@ from txraft.admin.http.endpoints import Endpoint, Response, read_query, text_pro
 from txraft.admin.http.schema import LogPage
 from txraft.admin.operations import Answer, Operations
 
-PATHS = ("/", "/stat")
-
 _HTML = "text/html; charset=utf-8"
 _TYPES = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
 

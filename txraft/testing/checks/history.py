@@ -1,23 +1,14 @@
-"""
-The history of a run: all operations of clients, with their times and results, as input for `linearizability.check`.
-
-A history can be saved as JSON lines. Each operation is one object with the keys `process`, `key`, `operation`,
-`argument`, `result`, `call` and `return`. `call` and `return` are times in ns. If the outcome is unknown, `result` and
-`return` are null. A string in `key`, `argument` or `result` stands for bytes, encoded as latin-1.
-"""
+"""The history of a run: all operations of clients, with their times and results, for `linearizability.check`."""
 
 from __future__ import annotations
 
 import heapq
-import io
-import json
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable
 
 import attrs
 
 Value = None | bool | int | bytes | tuple["Value", ...]
-"""An argument or a result. It can't be a str, because a string in JSON stands for bytes."""
+"""An argument or a result."""
 
 
 @attrs.frozen
@@ -123,84 +114,3 @@ class HistoryRecorder:
     def _tick(self) -> int:
         self._last_ns = max(self._last_ns + 1, self._now_ns())
         return self._last_ns
-
-
-def to_json_lines(history: Iterable[Operation]) -> str:
-    """Return a history as JSON lines in ASCII. See the module for the format."""
-    return "".join(json.dumps(_to_json(operation)) + "\n" for operation in history)
-
-
-def from_json_lines(text: str) -> list[Operation]:
-    """
-    Read a history from JSON lines.
-
-    :raises ValueError: a line isn't an operation. The message has its number, from 1.
-    """
-    history = []
-    for number, line in enumerate(io.StringIO(text), 1):
-        try:
-            history.append(_from_json(json.loads(line)))
-        except (ValueError, TypeError) as error:
-            raise ValueError(f"line {number}: {error}") from error
-    return history
-
-
-def _to_json(operation: Operation) -> dict[str, Any]:
-    return {
-        "process": operation.process,
-        "key": _value_to_json(operation.key),
-        "operation": operation.operation,
-        "argument": _value_to_json(operation.argument),
-        "result": _value_to_json(operation.result),
-        "call": operation.call_ns,
-        "return": operation.return_ns,
-    }
-
-
-# The keys of a line, and the types of their JSON values. None: `_value_from_json` checks the type.
-_TYPES: dict[str, tuple[type, ...] | None] = {
-    "process": (int,),
-    "key": (str,),
-    "operation": (str,),
-    "argument": None,
-    "result": None,
-    "call": (int,),
-    "return": (int, type(None)),
-}
-
-
-def _from_json(line: Any) -> Operation:
-    if not isinstance(line, dict) or line.keys() != _TYPES.keys():
-        raise ValueError(f"this must be an object with exactly the keys {', '.join(_TYPES)}")
-    for name, types in _TYPES.items():
-        if types is not None and type(line[name]) not in types:
-            raise ValueError(f"{name} has the wrong type: {line[name]!r}")
-    return Operation(
-        process=line["process"],
-        key=line["key"].encode("latin-1"),
-        operation=line["operation"],
-        argument=_value_from_json(line["argument"]),
-        result=_value_from_json(line["result"]),
-        call_ns=line["call"],
-        return_ns=line["return"],
-    )
-
-
-def _value_to_json(value: Value) -> Any:
-    if isinstance(value, bytes):
-        return value.decode("latin-1")
-    if isinstance(value, tuple):
-        return [_value_to_json(part) for part in value]
-    if value is None or isinstance(value, int):
-        return value
-    raise TypeError(f"a history can't contain a {type(value).__name__}: {value!r}")
-
-
-def _value_from_json(value: Any) -> Value:
-    if isinstance(value, str):
-        return value.encode("latin-1")
-    if isinstance(value, list):
-        return tuple(_value_from_json(part) for part in value)
-    if value is None or isinstance(value, int):
-        return value
-    raise ValueError(f"a history can't contain a {type(value).__name__}: {value!r}")
