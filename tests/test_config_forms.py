@@ -11,7 +11,7 @@ from txraft.config.embedded import as_overrides
 from txraft.config.keys import KEYS
 from txraft.config.reading import NotInDns, load_config, parse_config
 from txraft.config.values import PATH
-from txraft.kv.options import parse_options
+from txraft.kv.options import OPTIONS, parse_options
 
 THREE = ("127.0.0.1:29922", "127.0.0.2:29922", "127.0.0.3:29922")
 
@@ -24,7 +24,7 @@ def home(monkeypatch):
 
 
 def parse(text="", *overrides, path="/etc/raft/raft.conf", **variables):
-    return parse_config(text, path, overrides, environ=variables)
+    return parse_config(text, path, overrides, environ=variables, machine_keys={"kv": OPTIONS}.get)
 
 
 def problem(*args, **kwargs):

@@ -34,18 +34,23 @@ RULES = {
     "node": "__version__ compat core errors interfaces seams sessions util",
     "node.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
+    "frontend": "config.values core.levels errors interfaces net.addresses net.tcp node sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
     "typed.machine typed.narrowing typed.parts",
     "typed": "core.levels errors interfaces",
-    "typed.port": "client.wire core.levels errors interfaces net.addresses net.tcp node sessions typed.versions",
+    "typed.plugin": "errors frontend interfaces typed",
+    "typed.port": "client.wire errors frontend sessions.table typed.versions",
     "parts": "Machine before_sending command helper on_leader query client.Remote errors",
-    "kv": "compat.moved config.values errors interfaces net.addresses net.tcp node sessions.users",
+    "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
-    "config": "core.machine_id errors interfaces kv.options net.addresses typed util",
+    "config": "core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config core errors interfaces kv.options monitoring net node seams sessions storage "
     "testing typed util",
-    "server": "__version__ admin client compat config errors interfaces seams monitoring net node storage typed util",
+    "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
+    "typed util",
+    "server.tap": "__version__ config errors server storage.writer",
+    "server.assembly": "admin config errors frontend interfaces monitoring net node server storage",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {
@@ -198,6 +203,8 @@ class SelfTests(SynchronousTestCase):
             ("txraft.net.peers", "from txraft.storage import wal", ["txraft.storage.wal"]),
             ("txraft.storage.wal", "def f():\n import txraft.node", ["txraft.node"]),
             ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
+            ("txraft.kv.server.info", "import txraft.node.memory", ["txraft.node.memory"]),
+            ("txraft.typed.port", "from txraft.node import Session", ["txraft.node.Session"]),
             ("txraft.storage.wal", "from txraft.core.log import Log", []),
         ]
         for module, source, found in cases:

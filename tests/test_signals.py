@@ -16,8 +16,8 @@ from txraft.config.keys import Config
 from txraft.config.reading import parse_config
 from txraft.errors import ConfigError
 from txraft.server import signals
+from txraft.server.assembly import reload_effects
 from txraft.server.signals import LogFile, Reload, open_log
-from txraft.server.tap import reload_effects
 
 
 def config(*lines: str) -> Config:

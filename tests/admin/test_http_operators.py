@@ -21,7 +21,7 @@ from txraft.admin.cli.certs import write_certificates
 from txraft.admin.http.api import ROUTES
 from txraft.admin.http.service import all_endpoints
 from txraft.admin.private_files import read_token
-from txraft.server.tap import make_http
+from txraft.server.assembly import make_http
 
 TOKEN, MONITOR = b"0123456789abcdef-operator", b"0123456789abcdef-monitor"
 OPERATOR_BEARER, MONITOR_BEARER = (f"Bearer {token.decode()}" for token in (TOKEN, MONITOR))

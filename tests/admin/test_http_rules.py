@@ -17,7 +17,7 @@ from txraft.admin.http.endpoints import MAX_BODY_BYTES, MAX_DISCARDED_BYTES, SEC
 from txraft.admin.http.service import all_endpoints
 from txraft.admin.private_files import read_token
 from txraft.errors import ConfigError
-from txraft.server.tap import make_http
+from txraft.server.assembly import make_http
 
 TOKEN = b"0123456789abcdef-secret"
 JSON = "application/json"

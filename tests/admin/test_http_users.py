@@ -7,7 +7,7 @@ from twisted.internet.defer import execute
 
 from tests.support.http import Admin
 from txraft.admin.cli.raftctl import main
-from txraft.node.logins import Logins
+from txraft.frontend.logins import Logins
 from txraft.sessions.passwords import PasswordHash
 from txraft.testing.world.cluster import Cluster
 

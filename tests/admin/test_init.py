@@ -13,7 +13,8 @@ from txraft.admin.cli import dev
 from txraft.admin.cli.connection import target_of
 from txraft.admin.cli.raftctl import main, parse
 from txraft.config.plugins import find_state_machine
-from txraft.server.tap import make_plan, make_server
+from txraft.server.assembly import make_server
+from txraft.server.plan import make_plan
 
 
 @pytest.fixture(autouse=True)

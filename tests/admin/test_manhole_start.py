@@ -21,7 +21,8 @@ from txraft.admin.manhole.python_mode import PythonTerminal
 from txraft.admin.manhole.terminal import AdminTerminal
 from txraft.admin.operations import Operations
 from txraft.config.keys import KEYS
-from txraft.server.tap import Options, make_manholes
+from txraft.server.assembly import make_manholes
+from txraft.server.tap import Options
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f alice\n"
 

@@ -46,11 +46,14 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.formats.framing import Splitter, frame
+from txraft.frontend import Host
+from txraft.frontend.connection import UNREAD_S
+from txraft.frontend.logins import Logins
 from txraft.node import Session
-from txraft.node.logins import Logins
+from txraft.node.meters import Meters
 from txraft.sessions.table import SessionCommand, SessionTable
 from txraft.typed import port
-from txraft.typed.port import HELLO_S, UNREAD_S, ClientFactory, client_service
+from txraft.typed.port import HELLO_S, listen
 
 SESSION = "7-0000abcd"
 
@@ -58,8 +61,10 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
+    propose = propose_many = propose_in_session = query = None
+
     def __init__(self) -> None:
-        self.meters = SimpleNamespace()
+        self.meters = Meters()
         self.settings = SimpleNamespace(
             max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"
         )
@@ -106,7 +111,9 @@ class Client:
     def __init__(self) -> None:
         self.node, self.clock = Node(), Clock()
         self.transport = StringTransport()
-        factory: Any = ClientFactory(self.node, self.clock)  # type: ignore[arg-type]
+        host = Host(self.node, self.clock, ("127.0.0.1", 1, ""))  # type: ignore[arg-type]
+        host.logins.is_ready = True
+        factory: Any = listen(host, None)
         self.protocol = factory.buildProtocol(None)
         self.protocol.makeConnection(self.transport)
         self._reader: Reader[Reply] = Reader(Reply, 1 << 30)
@@ -305,7 +312,8 @@ def test_too_many_or_too_long_watches_are_refused(monkeypatch: Any) -> None:
 @pytest.mark.parametrize(("host", "address"), [("10.0.0.7", "10.0.0.7:5"), ("0.0.0.0", "10.0.0.2:5")])
 def test_the_service_listens_and_tells_the_other_servers_where(host: str, address: str) -> None:
     node, reactor = Node(), MemoryReactorClock()
-    service = client_service(node, reactor, host, 5)  # type: ignore[arg-type]
+    service = Host(node, reactor, (host, 5, ""))  # type: ignore[arg-type]
+    listen(service, None)
     service.startService()
     [(number, factory, _, interface)] = reactor.tcpServers
     assert (number, interface, node.client_address) == (5, host, address)

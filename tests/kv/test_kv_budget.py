@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.kv import Client, Server, resp
 from tests.support.redis_replies import Reply, parse
-from txraft.kv.server.protocol import Bounds
+from txraft.frontend import ConnectionLimits
 from txraft.kv.store import interpreter
 from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, Budget
 from txraft.kv.store.capacity import hard_limit
@@ -29,7 +29,7 @@ READER = User("reader", may_write=False)
 
 @pytest.fixture
 def server() -> Server:
-    return Server(limits=Limits(16384, 1 << 19), bounds=Bounds(1 << 21, 100_000, 1 << 22))
+    return Server(limits=Limits(16384, 1 << 19), bounds=ConnectionLimits(1 << 21, 100_000, 1 << 22))
 
 
 def ask(server: Server, client: Client, data: bytes) -> bytes:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.kv import Server, resp
 from txraft.errors import ConfigError
+from txraft.frontend import Host
 from txraft.kv.options import parse_options
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.kv.server.upkeep import Upkeep
@@ -131,7 +132,7 @@ def test_the_limit_of_the_leader_counts_and_why_warns():
     leader = next(node for node in cluster.running() if node.status().role == "leader")
     follower = next(node for node in cluster.running() if node is not leader)
     for node, limit in ((leader, 10_000), (follower, 20_000)):
-        Upkeep(node, cluster.servers[node.settings.server_id].machine, limit, node._clock).startService()
+        Upkeep(Host(node, node._clock), cluster.servers[node.settings.server_id].machine, limit).startService()
     leader.propose(pack_set(b"a", bytes(7000)))
     cluster.run(1)
     assert {server.machine.max_bytes for server in cluster.servers.values()} == {10_000}

@@ -8,9 +8,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import Client, LocalNode, Server, resp
 from txraft.errors import ConfigError, NotLeader, OutcomeUnknown, Overloaded, Stopped, StorageError
+from txraft.frontend import Host
 from txraft.kv.options import OPTIONS, parse_options
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server.service import KeyValueService
 from txraft.kv.store.commands import COMMANDS, Limits
 from txraft.kv.store.entries import Op, pack_fields
 from txraft.kv.store.machine import KeyValueMachine
@@ -171,7 +171,9 @@ class CommandTests(SynchronousTestCase):
             ("CLIENT what", b"-ERR unknown subcommand 'what'. Try CLIENT HELP.\r\n"),
             ("COMMAND COUNT", b":%d\r\n" % (len(COMMANDS) // 2)),
         )
-        self.assertIn(b"id=1 addr=: name=me db=0 user=default resp=2 lib-name=test", self.client.ask("CLIENT", "LIST"))
+        self.assertIn(
+            b"id=1 addr=None name=me db=0 user=default resp=2 lib-name=test", self.client.ask("CLIENT", "LIST")
+        )
 
     def test_command_describes_the_table(self) -> None:
         described = b"*10\r\n$3\r\nget\r\n:2\r\n*1\r\n+readonly\r\n:1\r\n:1\r\n:1\r\n*0\r\n*0\r\n*0\r\n*0\r\n"
@@ -402,15 +404,17 @@ class OptionTests(SynchronousTestCase):
     def refusal(self, **options: str) -> str:
         return str(self.assertRaises(ConfigError, parse_options, options))
 
-    def test_by_default_the_port_listens_on_loopback(self) -> None:
-        options = parse_options({})
-        self.assertEqual(options.endpoint, "tcp:8877:interface=127.0.0.1")
-        self.assertEqual(options.client_address, "127.0.0.1:8877")
+    def listening(self, **options: str) -> tuple[tuple[str, int], str]:
+        machine = KeyValueMachine()
+        host = KeyValuePlugin().service(LocalNode(machine), machine, options)
+        assert isinstance(host, Host)
+        return host.ports[0].listens_on, host.ports[0].address
 
-    def test_an_ipv6_interface_is_quoted(self) -> None:
-        options = parse_options({"kv_interface": "::1"})
-        self.assertEqual(options.endpoint, "tcp:8877:interface=\\:\\:1")
-        self.assertEqual(options.client_address, "[::1]:8877")
+    def test_by_default_the_port_listens_on_loopback(self) -> None:
+        self.assertEqual(self.listening(), (("127.0.0.1", 8877), "127.0.0.1:8877"))
+
+    def test_an_ipv6_interface_has_brackets(self) -> None:
+        self.assertEqual(self.listening(kv_interface="::1"), (("::1", 8877), "[::1]:8877"))
 
     def test_an_unknown_key_is_an_error_that_suggests_a_similar_one(self) -> None:
         self.assertEqual(self.refusal(kv_prot="1"), "unknown key kv_prot; did you mean kv_port?")
@@ -424,11 +428,10 @@ class OptionTests(SynchronousTestCase):
     def test_a_port_on_all_addresses_needs_kv_address(self) -> None:
         self.assertIn("set kv_address", self.refusal(kv_interface="0.0.0.0"))
         self.assertIn("can't be reached", self.refusal(kv_interface="0.0.0.0", kv_address="0.0.0.0:8877"))
-        options = parse_options({"kv_interface": "0.0.0.0", "kv_address": "db1:8877"})
-        self.assertEqual(options.client_address, "db1:8877")
+        self.assertEqual(self.listening(kv_interface="0.0.0.0", kv_address="db1:8877")[1], "db1:8877")
 
     def test_a_network_interface_stands_for_its_address(self) -> None:
-        self.assertEqual(parse_options({"kv_interface": "lo"}).client_address, "127.0.0.1:8877")
+        self.assertEqual(self.listening(kv_interface="lo")[1], "127.0.0.1:8877")
 
     def test_the_longest_key_and_value_must_fit_into_a_command(self) -> None:
         fits = parse_options({"kv_max_key_bytes": "1000", "kv_max_value_bytes": "9000"})
@@ -448,4 +451,4 @@ class OptionTests(SynchronousTestCase):
         self.assertRaises(ConfigError, plugin.build, {"kv_what": "1"})
         machine = plugin.build({})
         self.assertIsInstance(machine, KeyValueMachine)
-        self.assertIsInstance(plugin.service(LocalNode(machine), machine, {}), KeyValueService)
+        self.assertIsInstance(plugin.service(LocalNode(machine), machine, {}), Host)

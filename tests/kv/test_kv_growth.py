@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.kv import Server, resp
 from txraft.core.log import EntryKind, EntryRun
-from txraft.kv.server.protocol import Bounds
+from txraft.frontend import ConnectionLimits
 from txraft.kv.store import containers
 from txraft.kv.store.calls import finish
 from txraft.kv.store.entries import Op, Query, pack_fields, pack_set
@@ -162,7 +162,7 @@ def test_the_machine_stops_after_the_command_at_which_it_is_late():
 
 def counted_reads(unread_bytes):
     """Return a server with a large hash, its client, and the list of the queries that were evaluated."""
-    server = Server(bounds=Bounds(1 << 20, 10_000, 1 << 20, unread_bytes))
+    server = Server(bounds=ConnectionLimits(1 << 20, 10_000, 1 << 20, unread_bytes))
     call(server.machine, *FILLING["hash"])
     evaluated = []
     server.node.query = lambda request: evaluated.append(request) or server.machine.query(request)

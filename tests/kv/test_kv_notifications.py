@@ -14,8 +14,8 @@ from tests.support.kv import Server, resp
 from tests.support.real_redis import redis_server
 from tests.support.redis_replies import Reply, parse
 from txraft.errors import NotLeader
+from txraft.frontend import ConnectionLimits
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server.protocol import Bounds
 from txraft.kv.store.commands import Limits
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
@@ -179,7 +179,7 @@ class SubscribingTests(SynchronousTestCase):
 
     def test_a_quarantined_server_disconnects_subscribers_instead_of_telling_them(self) -> None:
         pair = Subscribed(Server(), "SUBSCRIBE", "__keyspace@0__:a")
-        pair.server.node._server.is_quarantined = True
+        pair.server.node.replicas.is_quarantined = True
         pair.writer.ask("SET", "a", "1")
         self.assertEqual(pair.messages(), b"")
         self.assertTrue(pair.subscriber.transport.disconnected or pair.subscriber.transport.disconnecting)
@@ -216,7 +216,7 @@ class SubscribingTests(SynchronousTestCase):
             self.assertIsNone(pair.server.machine.notify)
 
     def test_a_subscriber_that_reads_nothing_is_disconnected(self) -> None:
-        pair = Subscribed(Server(bounds=Bounds(1 << 16, 10000, 1 << 20, 1000)), "PSUBSCRIBE", "*")
+        pair = Subscribed(Server(bounds=ConnectionLimits(1 << 16, 10000, 1 << 20, 1000)), "PSUBSCRIBE", "*")
         pair.subscriber.protocol.pauseProducing()
         for _ in range(20):
             self.assertEqual(pair.messages_after("SET", "a", "1"), b"")

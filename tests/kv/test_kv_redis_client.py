@@ -20,8 +20,8 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import TestCase
 
 from tests.support.kv import LocalNode
+from txraft.frontend import connection
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.kv.server import service
 from txraft.kv.store.entries import pack_set
 
 
@@ -148,7 +148,6 @@ class RedisClientTests(TestCase):
 
     @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's tcp_info")
     async def test_only_a_vanished_client_is_disconnected_while_it_has_unread_replies(self) -> None:
-        self.patch(service, "VANISHED_S", 1)
         address = "127.0.0.1", int(self.options["kv_port"])
         with socket.create_connection(address, timeout=30) as idle, socket.create_connection(address) as vanished:
             self.node.machine.apply(1, [pack_set(b"a", b"x" * 500_000)], 0)
@@ -157,9 +156,10 @@ class RedisClientTests(TestCase):
             await deferLater(reactor, 0.3)  # type: ignore[arg-type]
             vanish(vanished)
             await deferLater(reactor, 2.5)  # type: ignore[arg-type]
-            self.service._factory.drop_vanished()
+            self.patch(connection, "VANISHED_S", 1)
+            self.service.ports[0].factory.drop_vanished()
             await deferLater(reactor, 0.1)  # type: ignore[arg-type]
-            self.assertEqual(len(self.service._factory._protocols), 1)
+            self.assertEqual(len(self.service.ports[0].factory.connections), 1)
             replies = (b"$500000\r\n" + b"x" * 500_000 + b"\r\n") * 20
             self.assertEqual(await deferToThread(idle.makefile("rb").read, len(replies)), replies)
 

@@ -17,8 +17,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.kv import MIXED, MIXED_REPLIES, Client, Server, resp
 from txraft.errors import NotLeader, Stopped
-from txraft.kv.server.protocol import UNREAD_S, WRITE_BYTES, Bounds, Searches, _memory_of
-from txraft.kv.server.service import KeyValueService
+from txraft.frontend import ConnectionLimits
+from txraft.frontend.connection import UNREAD_S
+from txraft.kv.server.batch import memory_of
+from txraft.kv.server.pipeline import WRITE_BYTES
+from txraft.kv.server.scheduling import Searches
 from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import Steps
 
@@ -147,7 +150,7 @@ class EndTests(SynchronousTestCase):
         self.assertEqual(other.ask("PING"), b"+PONG\r\n")
 
     def test_a_line_without_an_end_closes_the_connection(self) -> None:
-        client = Server(bounds=Bounds(1000, 100, 1 << 20)).connect()
+        client = Server(bounds=ConnectionLimits(1000, 100, 1 << 20)).connect()
         self.assertEqual(client.send(b"x" * 1001), b"-ERR Protocol error: request longer than 1000 bytes\r\n")
         self.assertTrue(client.transport.disconnecting)
 
@@ -189,10 +192,8 @@ class EndTests(SynchronousTestCase):
 
     def test_a_client_that_leaves_its_last_reply_unread_is_disconnected_after_the_stop_timeout(self) -> None:
         """Its reply fits into the buffers, so nothing else says that it doesn't read."""
-        server, clock = Server(is_immediate=True), Clock()
-        service = KeyValueService(server.node, server.factory, "tcp:0", "", clock)
-        # It never listened.
-        next(iter(service)).disownServiceParent()
+        server = Server(is_immediate=True)
+        service, clock = server.host, server.clock
         client = server.connect()
         client.ask("SET", "a", "1")
         stopped = service.stopService()
@@ -218,7 +219,7 @@ class BoundTests(SynchronousTestCase):
         return transport.producerState == "producing"
 
     def test_the_server_reads_only_up_to_kv_max_pipeline_requests_ahead(self) -> None:
-        server = Server(is_immediate=False, bounds=Bounds(1 << 16, 10, 1 << 20))
+        server = Server(is_immediate=False, bounds=ConnectionLimits(1 << 16, 10, 1 << 20))
         client = server.connect()
         client.send(resp("SET", "a", "1") * 9)
         self.assertTrue(self.is_reading(client.transport))
@@ -228,7 +229,7 @@ class BoundTests(SynchronousTestCase):
         self.assertTrue(self.is_reading(client.transport))
 
     def test_the_server_stops_reading_while_large_requests_are_pending(self) -> None:
-        server = Server(is_immediate=False, bounds=Bounds(1 << 16, 1000, 5000))
+        server = Server(is_immediate=False, bounds=ConnectionLimits(1 << 16, 1000, 5000))
         client = server.connect()
         client.send(resp("SET", "a", "x" * 4000))
         self.assertTrue(self.is_reading(client.transport))
@@ -238,7 +239,7 @@ class BoundTests(SynchronousTestCase):
         self.assertTrue(self.is_reading(client.transport))
 
     def test_a_client_may_send_all_requests_before_it_reads_the_first_reply(self) -> None:
-        client = Server(bounds=Bounds(1 << 16, 10, 1 << 16)).connect()
+        client = Server(bounds=ConnectionLimits(1 << 16, 10, 1 << 16)).connect()
         client.protocol.pauseProducing()
         for number in range(5000):
             self.assertEqual(client.ask("INCR", "a") + client.ask("ECHO", number), b"")
@@ -261,12 +262,12 @@ class BoundTests(SynchronousTestCase):
         """To look at all members took longer than the time between two heartbeats."""
         members = [b"x" * (number % 7) for number in range(100_000)]
         for result in (members, dict.fromkeys(range(100_000), b"xxx"), [(b"xxx", 1.5)] * 100_000):
-            exact = 32 + sum(map(_memory_of, result.values() if isinstance(result, dict) else result))
+            exact = 32 + sum(map(memory_of, result.values() if isinstance(result, dict) else result))
             exact += 32 * 100_000 if isinstance(result, dict) else 0
-            self.assertLess(abs(_memory_of(result) / exact - 1), 0.02)
+            self.assertLess(abs(memory_of(result) / exact - 1), 0.02)
 
     def test_a_client_that_reads_nothing_at_kv_max_unread_bytes_is_disconnected(self) -> None:
-        server = Server(bounds=Bounds(1 << 16, 100, 1 << 16, unread_bytes=10_000))
+        server = Server(bounds=ConnectionLimits(1 << 16, 100, 1 << 16, unread_bytes=10_000))
         client = self.client_at_limit(server)
         server.clock.advance(UNREAD_S - 0.1)
         self.assertFalse(client.transport.disconnected)
@@ -276,7 +277,7 @@ class BoundTests(SynchronousTestCase):
         self.assertIn("kv_max_unread_bytes=10000", "".join(map(formatEvent, events)))
 
     def test_a_client_that_reads_in_time_stays_connected(self) -> None:
-        server = Server(bounds=Bounds(1 << 16, 100, 1 << 16, unread_bytes=10_000))
+        server = Server(bounds=ConnectionLimits(1 << 16, 100, 1 << 16, unread_bytes=10_000))
         client = self.client_at_limit(server)
         server.clock.advance(UNREAD_S - 0.1)
         client.protocol.resumeProducing()
@@ -285,7 +286,7 @@ class BoundTests(SynchronousTestCase):
         self.assertFalse(client.transport.disconnected)
 
     def test_an_idle_client_is_disconnected_after_kv_idle_timeout(self) -> None:
-        server = Server(is_immediate=False, bounds=Bounds(1 << 16, 100, 1 << 16, idle_s=60))
+        server = Server(is_immediate=False, bounds=ConnectionLimits(1 << 16, 100, 1 << 16, idle_s=60))
         idle, active, waiting = server.connect(), server.connect(), server.connect()
         waiting.ask("SET", "a", "1")
         server.clock.advance(40)
@@ -302,7 +303,7 @@ class BoundTests(SynchronousTestCase):
     def test_replies_are_formatted_only_as_fast_as_the_client_reads(self) -> None:
         """Small requests can have gigabytes of replies."""
         value = "x" * 100_000
-        server = Server(limits=Limits(100, 1 << 20), bounds=Bounds(1 << 20, 1000, 1 << 20))
+        server = Server(limits=Limits(100, 1 << 20), bounds=ConnectionLimits(1 << 20, 1000, 1 << 20))
         client = server.connect()
         client.ask("SET", "a", value)
         written: list[int] = []
@@ -361,7 +362,7 @@ class BoundTests(SynchronousTestCase):
         self.assertTrue(client.transport.disconnecting)
 
     def test_too_many_arguments_are_refused(self) -> None:
-        server = Server(bounds=Bounds(1 << 21, 1000, 1 << 21))
+        server = Server(bounds=ConnectionLimits(1 << 21, 1000, 1 << 21))
         client = server.connect()
         self.assertEqual(client.ask("EXISTS", *["a"] * 20_000), b":0\r\n")
         self.assertEqual(
@@ -393,7 +394,7 @@ class BoundTests(SynchronousTestCase):
 
     def test_no_client_keeps_the_reactor_while_others_have_requests(self) -> None:
         """20,000 INFOs at once delayed everybody else by half a second, and four MGETs of 20,000 keys by 150 ms."""
-        server = Server(bounds=Bounds(1 << 20, 10**6, 1 << 20))
+        server = Server(bounds=ConnectionLimits(1 << 20, 10**6, 1 << 20))
         status = server.node.status
 
         def slow_status() -> Any:
@@ -495,7 +496,6 @@ class BoundTests(SynchronousTestCase):
         for module in (
             "hiredis",
             "txraft.kv.server.protocol",
-            "txraft.kv.options",
             "twisted.internet.reactor",
         ):
             self.assertNotIn(module, loaded)

@@ -13,8 +13,8 @@ from twisted.python.failure import Failure
 from tests.support.kv import Client, Server, resp
 from tests.support.real_redis import ask, redis_server
 from txraft.errors import NotLeader
+from txraft.frontend.logins import WRONG_S
 from txraft.kv.store.commands import TABLE, Kind
-from txraft.node.logins import WRONG_S, Logins
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 
@@ -67,10 +67,9 @@ class UserServer(Server):
         super().__init__()
         for user in users:
             self.node.sessions.users.apply(UserChange.adding(user))
-        self.logins = self.node.logins = Logins(self.node, self.clock, self.run, has_keys=True)  # type: ignore[arg-type]
+        self.logins = self.host.logins
+        self.logins._run_in_thread = self.run
         self.logins.is_ready = is_ready
-        self.logins.on_change = self.factory._note_users
-        self.context.logins = self.logins
         self.hashed = 0
 
     def run(self, function: Any, *arguments: Any) -> Deferred[Any]:

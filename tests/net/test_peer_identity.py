@@ -30,7 +30,7 @@ from txraft.formats.codec import decode_hello, encode_message
 from txraft.formats.framing import frame
 from txraft.interfaces import Identity
 from txraft.net.peers import PeerTransport
-from txraft.server.tap import client_endpoint
+from txraft.server.assembly import client_endpoint
 
 
 class Moved(SynchronousTestCase):

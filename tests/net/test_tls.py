@@ -26,7 +26,7 @@ from txraft.net.certificates import Pair, make_server_certificate
 from txraft.net.connections import Link, impostor_refusal
 from txraft.net.tcp import tune
 from txraft.net.tls import Tls, client_credentials
-from txraft.server.tap import make_tls, read_tls_dir
+from txraft.server.assembly import make_tls, read_tls_dir
 
 US, OTHER = "127.0.0.1:29922", "10.0.0.2:29922"
 

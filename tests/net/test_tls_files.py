@@ -22,8 +22,8 @@ from txraft.errors import ConfigError
 from txraft.net.client_tls import make_context
 from txraft.net.refused import read_refused, refused_name
 from txraft.net.tls import Tls
+from txraft.server.assembly import read_tls_dir
 from txraft.server.renewal import POLL_S, Renewal
-from txraft.server.tap import read_tls_dir
 
 US = "127.0.0.1:29922"
 PEM = serialization.Encoding.PEM

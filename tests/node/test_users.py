@@ -12,9 +12,9 @@ from twisted.logger import capturedLogs, formatEvent
 
 from txraft.core.levels import Level
 from txraft.errors import NotLeader, UserRefused
+from txraft.frontend.logins import WRONG_S, Logins
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
-from txraft.node.logins import WRONG_S, Logins
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.table import SessionTable, decode_entry
 from txraft.sessions.users import ANYBODY, ChangeKind, User, UserChange, UserTable

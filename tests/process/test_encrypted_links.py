@@ -23,7 +23,7 @@ from txraft.core.messages import RequestVote
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.formats.framing import Splitter, frame
 from txraft.net.certificates import Pair, make_server_certificate
-from txraft.server.tap import read_tls_dir
+from txraft.server.assembly import read_tls_dir
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
 

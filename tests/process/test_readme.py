@@ -143,6 +143,7 @@ class ReadmeTests(SynchronousTestCase):
         pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
         for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
             self.assertIn((ROOT / "examples" / "counter" / file).read_text(), blocks(language, "state-machine.md"))
+        pages += tuple((f"counter/txraft_counter/{name}.py", "state-machine.md") for name in ("server", "__main__"))
         for file, page in pages:
             self.assertIn((ROOT / "examples" / file).read_text(), blocks("python", page))
 
@@ -241,7 +242,7 @@ def test_the_counter_counts(shell: Shell, tmp_path: pathlib.Path) -> None:
         wait_until(lambda: ask(port, "?") == "0", "a leader")
         typed, answered = conversation(transcript("telnet 127.0.0.1 8900"))
         assert converse(port, typed) == answered
-        assert ask(port, "many") == "expected a number or ?"
+        assert ask(port, "many").startswith("ERROR expected a number")
 
 
 @pytest.mark.process

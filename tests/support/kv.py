@@ -7,17 +7,19 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from txraft.errors import CommandTooLarge
+from txraft.frontend import ConnectionFactory, ConnectionLimits, Host
+from txraft.frontend.logins import Logins
 from txraft.kv.server.connection import Context
-from txraft.kv.server.protocol import Bounds, KeyValueProtocol
-from txraft.kv.server.service import KeyValueFactory
+from txraft.kv.server.service import listen
 from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.logins import Logins
+from txraft.node.meters import Meters
 from txraft.sessions.table import SessionTable
 
 
@@ -31,12 +33,14 @@ class LocalNode:
     Time stands still until `pass_time`. `time_ms` is the time of day.
     """
 
+    open_session = propose_in_session = propose_in_sessions = raft = None
+
     def __init__(self, machine: KeyValueMachine, is_immediate: bool = False, max_command_bytes: int = 1 << 20) -> None:
         self.machine = machine
         self.query = machine.query
         self.failure: Exception | None = None
         self.checks: list[Any] = []
-        self.meters = SimpleNamespace()
+        self.meters = Meters()
         self.is_immediate = is_immediate
         self.settings = SimpleNamespace(max_command_bytes=max_command_bytes, stop_timeout=5000)
         self.refusal: Exception | None = None
@@ -67,6 +71,9 @@ class LocalNode:
 
     def read(self, request: bytes) -> Deferred[Any]:
         return self.read_many([request]).addCallback(lambda results: results[0])
+
+    def live_raft(self) -> None:
+        return None
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         self.client_address = client_address
@@ -134,16 +141,18 @@ class Server:
         self,
         is_immediate: bool = True,
         limits: Limits | None = None,
-        bounds: Bounds | None = None,
+        bounds: ConnectionLimits | None = None,
         max_connections: int = 10,
         max_command_bytes: int = 1 << 20,
     ) -> None:
         self.machine = KeyValueMachine()
         self.node = LocalNode(self.machine, is_immediate, max_command_bytes)
-        self.context = Context(self.node, self.machine, limits or Limits(1024, 4096))
-        bounds = bounds or Bounds(1 << 16, 10000, 1 << 20)
         self.clock = Clock()
-        self.factory = KeyValueFactory(self.context, bounds, max_connections, self.clock)
+        self.host = Host(self.node, self.clock)  # type: ignore[arg-type]
+        self.host.logins.is_ready = True
+        self.context = Context(self.host, self.machine, limits or Limits(1024, 4096))
+        bounds = attrs.evolve(bounds or ConnectionLimits(1 << 16, 10000, 1 << 20), connections=max_connections)
+        self.factory = listen(self.context, bounds, "127.0.0.1")
 
     def connect(self) -> Client:
         return Client(self.factory)
@@ -152,9 +161,9 @@ class Server:
 class Client:
     """One connection."""
 
-    def __init__(self, factory: KeyValueFactory) -> None:
+    def __init__(self, factory: ConnectionFactory) -> None:
         self.transport = StringTransport()
-        self.protocol: KeyValueProtocol = factory.buildProtocol(None)
+        self.protocol: Any = factory.buildProtocol(None)
         self.protocol.makeConnection(self.transport)
 
     def send(self, data: bytes) -> bytes:

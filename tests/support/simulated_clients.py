@@ -14,9 +14,9 @@ from twisted.python.failure import Failure
 from tests.support.client_bank import Bank
 from txraft import Machine
 from txraft.client.driver import Driver, Link, news_of
-from txraft.node.logins import Logins
+from txraft.frontend import Connection, ConnectionFactory, Host
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.port import ClientConnection, ClientFactory
+from txraft.typed.port import listen
 
 
 class Wire:
@@ -28,7 +28,7 @@ class Wire:
         self._link = link
         self._is_open = True
         self._arrivals = {True: 0.0, False: 0.0}
-        self._server: ClientConnection = network.factories[server_id].buildProtocol(None)
+        self._server: Connection = network.factories[server_id].buildProtocol(None)
         self._server.makeConnection(self)
         link.made(partial(self._later, True), self.abortConnection)
 
@@ -75,15 +75,18 @@ class Network:
         self.cluster = cluster
         self.rng = random.Random(seed)
         self.wires: set[Wire] = set()
-        self.factories: dict[str, ClientFactory] = {}
+        self.factories: dict[str, ConnectionFactory] = {}
         cluster.on_start = self._open_port
 
     def _open_port(self, server: Any) -> None:
         server.node.advertise(client_address=f"{server.server_id}:1")
+        host = Host(server.node, server.clock, ("127.0.0.1", 1, ""))
+        self.factories[server.server_id] = listen(host, server.node.machine)
+        host.logins._run_in_thread = execute
         if self._has_users:
-            server.node.logins = Logins(server.node, server.clock, execute)
-            server.clock.callLater(0, server.node.logins.start)
-        self.factories[server.server_id] = ClientFactory(server.node, server.clock)
+            server.clock.callLater(0, host.logins.start)
+        else:
+            host.logins.is_ready = True
 
     def crash(self, server_id: str) -> None:
         self.cluster.crash(server_id)

@@ -16,6 +16,7 @@ _MOVES = {
     ("txraft", "txraft.formats"): "codec framing",
     ("txraft", "txraft.compat"): "defaults renamed",
     ("txraft", "txraft.util"): "clock histogram text watched",
+    ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity",
     ("txraft.kv", "txraft.kv.store"): (
         "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
@@ -47,6 +48,7 @@ MOVED = {
 """Today's path for each old one."""
 
 _SPLITS = {
+    "txraft.tap": "txraft.server.plan txraft.server.assembly",
     "txraft.kv.access": "txraft.kv.server.auth",
     "txraft.kv.commands": "txraft.kv.server.dispatch",
     "txraft.kv.connection": "txraft.kv.store.commands",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import attrs
 
@@ -49,7 +49,9 @@ class Config:
     file: str
     """Path of raft.conf, as the caller gave it. Empty if there is no file."""
     machine_options: dict[str, str]
-    """The state machine's own keys, which start with its name and `_`. Its plugin checks their values."""
+    """The state machine's own keys, which start with its name and `_`. They are as they were written."""
+    machine_keys: Mapping[str, Key] = attrs.field(factory=dict, repr=False)
+    """The keys that the state machine's plugin declares. They are checked. A plugin without any checks its own."""
     places: dict[str, str] = attrs.field(repr=False)
     """Where each key was set, as `file:line`, `TXRAFT_KEY` or `--set key`. Keys at their default are missing."""
     texts: dict[str, str] = attrs.field(factory=dict, repr=False)

@@ -6,12 +6,15 @@ import os
 import pkgutil
 import sys
 import typing
+from collections.abc import Mapping
 from importlib import import_module
 from operator import attrgetter
 
 import twisted.plugins
 from twisted.plugin import getPlugins
 
+from txraft.config.keys import KEYS
+from txraft.config.values import Key
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachinePlugin, ITextPlugin
@@ -81,6 +84,24 @@ def is_typed_state(first_chunk: bytes) -> bool:
 def id_of(plugin: IStateMachinePlugin) -> str:
     """Return the id of the plugin's state machine, with which its data is labelled."""
     return machine_id(plugin.name, getattr(plugin, "version", None))
+
+
+def declared_keys(plugin: IStateMachinePlugin) -> Mapping[str, Key] | None:
+    """
+    Return the plugin's keys in raft.conf, or None if it declares none. See `Plugin.keys`.
+
+    :raises ConfigError: the declaration is wrong.
+    """
+    from txraft.frontend import Plugin
+
+    keys = plugin.keys if isinstance(plugin, Plugin) else None
+    for name, key in (keys or {}).items():
+        if not isinstance(key, Key) or not name.startswith(f"{plugin.name}_") or name in KEYS:
+            raise ConfigError(
+                f"the plugin {plugin.name} can't declare {name}; each of its `keys` must be a Key, have a name that "
+                f"begins with {plugin.name}_, and differ from the server's keys"
+            )
+    return keys
 
 
 def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text: str) -> bytes:

@@ -20,7 +20,7 @@ import attrs
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides, plain_name
-from txraft.config.values import PATH, show_size, unknown_key
+from txraft.config.values import PATH, Key, show_size, unknown_key
 from txraft.errors import ConfigError
 from txraft.net.addresses import (
     UnknownName,
@@ -52,6 +52,8 @@ _PORTS = (
 """The keys of each port on which a server listens, and of its IP address. The state machine's ports aren't here."""
 
 _SAME_PORT = "{0} and {1} are the same port on the same address; change one of them"
+
+_MachineKeys = Callable[[str], Mapping[str, Key] | None]
 
 
 class NotInDns(ConfigError):
@@ -231,6 +233,7 @@ def load_config(
     overrides: Iterable[str] = (),
     machine_name: Callable[[str], str | None] = lambda value: value,
     environ: Mapping[str, str] | None = None,
+    machine_keys: _MachineKeys = lambda value: None,
 ) -> Config:
     """
     Read and check the file at `path`, and the variables of the environment. Nothing is created.
@@ -241,11 +244,12 @@ def load_config(
     :param machine_name: returns the state machine's name for the value of `state_machine`, or raises `ConfigError`. If
         it returns None, the state machine isn't needed, and unknown keys may be its own.
     :param environ: None for the environment of this process.
+    :param machine_keys: returns the keys that the plugin declares for the value of `state_machine`, or None.
     :raises ExceptionGroup: of one `ConfigError` for each problem.
     """
     environ = os.environ if environ is None else environ
     if path is None:
-        return parse_config("", "", overrides, machine_name, environ)
+        return parse_config("", "", overrides, machine_name, environ, machine_keys)
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
@@ -256,7 +260,7 @@ def load_config(
     text = decode(content, "replace")
     if len(content) > MAX_FILE_BYTES or "\0" in text:
         raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
-    return parse_config(text, path, overrides, machine_name, environ)
+    return parse_config(text, path, overrides, machine_name, environ, machine_keys)
 
 
 def parse_config(
@@ -265,6 +269,7 @@ def parse_config(
     overrides: Iterable[str] = (),
     machine_name: Callable[[str], str | None] = lambda value: value,
     environ: Mapping[str, str] | None = None,
+    machine_keys: _MachineKeys = lambda value: None,
 ) -> Config:
     """Do the same as `load_config`, for a file at `path` that contains `text`, and for these variables."""
     reading = _Reading(path)
@@ -272,7 +277,7 @@ def parse_config(
     reading.add(from_file(text, path, problems))
     reading.add(from_environment(environ or {}))
     reading.add(from_overrides(overrides, problems))
-    options = reading.machine_options(machine_name)
+    options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
     if not problems:
         reading.resolve_addresses(values)
@@ -281,6 +286,7 @@ def parse_config(
     config = Config(
         file=path,
         machine_options=options,
+        machine_keys=reading.machine_keys or {},
         places={name: reading.found[name].where for name in reading.texts},
         texts=reading.texts,
         warnings=tuple(reading.warnings),
@@ -302,6 +308,7 @@ class _Reading:
     def __init__(self, path: str) -> None:
         self.path = path
         self.found: dict[str, Setting] = {}
+        self.machine_keys: Mapping[str, Key] | None = None
         self.problems: list[ConfigError] = []
         self.warnings: list[str] = []
         self.path_warnings: list[str] = []
@@ -335,7 +342,7 @@ class _Reading:
                 new[name] = setting
         self.found |= new
 
-    def machine_options(self, machine_name: Callable[[str], str | None]) -> dict[str, str]:
+    def machine_options(self, machine_name: Callable[[str], str | None], machine_keys: _MachineKeys) -> dict[str, str]:
         """
         Return the state machine's own settings, and refuse other unknown keys.
 
@@ -344,6 +351,7 @@ class _Reading:
         wanted = self._value("state_machine")
         try:
             machine = wanted and machine_name(wanted)
+            self.machine_keys = machine_keys(wanted) if machine else None
         except ConfigError as error:
             self.refuse(error.problem, "state_machine")
             return {}
@@ -360,12 +368,25 @@ class _Reading:
                 own = setting.name if setting.name.startswith(prefix) else prefix + name[len(prefix) :]
                 options[own] = setting.value
                 self.found[own] = self.found.pop(name)
+                self._check_own(own, setting.value)
         return options
 
+    def _check_own(self, name: str, text: str) -> None:
+        """Check a setting of the state machine, if its plugin declares its keys."""
+        if self.machine_keys is None:
+            return
+        try:
+            if name not in self.machine_keys:
+                raise ConfigError(unknown_key(name, self.machine_keys))
+            self.machine_keys[name].parse(name, text)
+        except ConfigError as error:
+            self.refuse(error.problem, name)
+
     def _refuse_unknown(self, name: str, machine: str, machine_name: Callable[[str], str | None]) -> None:
-        similar = difflib.get_close_matches(name, [*KEYS, f"{machine}_port"], n=1, cutoff=0.75)
+        known = [*KEYS, *(self.machine_keys or ())]
+        similar = difflib.get_close_matches(name, [*known, f"{machine}_port"], n=1, cutoff=0.75)
         if not self.found[name].is_variable:
-            self.refuse(_unknown_key(name, machine, machine_name), name)
+            self.refuse(_unknown_key(name, known, machine, machine_name), name)
         elif similar:
             self.refuse(f"unknown variable; did you mean {PREFIX}{similar[0].upper()}?", name)
         else:
@@ -478,17 +499,17 @@ def _host(server_id: str) -> str:
     return parse_address(server_id, None)[0]
 
 
-def _unknown_key(key: str, machine: str, machine_name: Callable[[str], str | None]) -> str:
+def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Callable[[str], str | None]) -> str:
     """Return an error message for a key that `machine` doesn't have. Another state machine may have it."""
     owner = key.partition("_")[0]
-    if owner != key and not any(known.startswith(f"{owner}_") for known in KEYS):
+    if owner != key and not any(name.startswith(f"{owner}_") for name in KEYS):
         with suppress(ConfigError):
             if machine_name(owner) == owner:
                 return (
                     f"{key} is a key of the state machine {owner}, but state_machine is {machine}; correct "
                     f"state_machine, or remove this line"
                 )
-    return unknown_key(key, KEYS)
+    return unknown_key(key, known)
 
 
 def _server_id(text: str, default_port: int) -> str:

@@ -6,8 +6,8 @@ import textwrap
 from collections.abc import Mapping
 
 from txraft.config.keys import KEYS
+from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.values import Key
-from txraft.kv.options import OPTIONS
 
 SHIPPED = {"servers": "127.0.0.1"}
 """The keys that are set in the shipped file. They make a cluster of one server."""
@@ -24,11 +24,14 @@ _PREAMBLE = """\
 
 def render_reference(active: Mapping[str, str] = SHIPPED) -> str:
     """
-    Return a raft.conf with an explanation of each key, including those of the kv machine.
+    Return a raft.conf with an explanation of each key, including those that the state machine's plugin declares.
 
     :param active: the keys to set, with their values. The other keys are commented out and show their defaults.
+    :raises ConfigError: `active` names a state machine that isn't installed.
     """
-    return "\n".join([_PREAMBLE, *(_render(name, key, active.get(name)) for name, key in (KEYS | OPTIONS).items())])
+    plugin = find_state_machine(active.get("state_machine") or str(KEYS["state_machine"].default))
+    keys = {**KEYS, **(declared_keys(plugin) or {})}
+    return "\n".join([_PREAMBLE, *(_render(name, key, active.get(name)) for name, key in keys.items())])
 
 
 def _render(name: str, key: Key, value: str | None) -> str:

@@ -7,10 +7,7 @@ import re
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
-from txraft.kv.options import OPTIONS
-from txraft.net.addresses import format_address, hidden_loopback
-
-_KNOWN = KEYS | OPTIONS
+from txraft.net.addresses import format_address
 
 
 def summary(config: Config, machine: str) -> str:
@@ -50,10 +47,12 @@ def origins(config: Config) -> list[str]:
 
 
 def _understood(config: Config, name: str) -> str:
-    key, text = _KNOWN.get(name), config.texts[name]
+    key, text = KEYS.get(name) or config.machine_keys.get(name), config.texts[name]
+    # A plugin's key may hold a secret, and this line may go to the log of a deployment.
+    if name not in KEYS and re.search("passw|secret|token", name.lower()):
+        return "..."
     if key is None:
-        # A plugin's key may hold a secret, and this line may go to the log of a deployment.
-        return "..." if re.search("passw|secret|token", name.lower()) else text
+        return text
     value = getattr(config, name) if name in KEYS else key.parse(name, text)
     if key.kind.plausible_ms is not None:
         return f"{value}ms"
@@ -62,13 +61,8 @@ def _understood(config: Config, name: str) -> str:
 
 def warnings(config: Config) -> list[str]:
     """Return a sentence for each setting that works, but probably not as the user wanted."""
-    doubts = {name: _KNOWN[name].doubt(name, text) for name, text in config.texts.items() if name in _KNOWN}
-    if "kv_interface" in config.machine_options:
-        host = _understood(config, "kv_interface")
-        if own := hidden_loopback(host):
-            doubts["kv_interface"] = (
-                f"kv_interface={host} means {own} on this machine, so only local clients can connect"
-            )
+    known = {**KEYS, **config.machine_keys}
+    doubts = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
     if "log_file" in config.places and config.log_file.startswith(("/var/log/", "/dev/std")):
         doubts["log_file"] = (
             f"log_file={config.log_file} is for the Raft log, which holds the data and must never be rotated. For the "

@@ -17,7 +17,7 @@ from typing import Any
 import attrs
 
 from txraft.errors import ConfigError
-from txraft.net.addresses import parse_address
+from txraft.net.addresses import format_address, hidden_loopback, interface_address, is_wildcard, parse_address
 
 _WHOLE = re.compile(r"[+-]?(\d{1,18}|[1-9]\d{0,2}([_, ]\d{3}){1,5})", re.ASCII)
 _AMOUNT = re.compile(r"(-?\d{1,15}(?:\.\d{1,9})?|\.\d{1,9})\s*([a-z]+)", re.ASCII)
@@ -56,12 +56,14 @@ class Kind:
     sentence that starts with `key=text`, such as "is not a port; use 1 to 65535".
 
     `plausible_ms` is None unless the value is a time. A number without a unit below it was probably meant as seconds.
+    `doubt` gets a valid value. It returns the end of such a sentence if the value is probably a mistake, else nothing.
     """
 
     words: str
     parse: Callable[[str], Any]
     plausible_ms: int | None = None
     is_list: bool = False
+    doubt: Callable[[Any], str] | None = None
 
 
 @attrs.frozen
@@ -92,6 +94,8 @@ class Key:
 
     def doubt(self, name: str, text: str) -> str:
         """Return a sentence if a valid `text` probably isn't what the user meant, else an empty string."""
+        if self.kind.doubt is not None and (doubt := self.kind.doubt(value := self.parse(name, text))):
+            return f"{name}={value} {doubt}"
         if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():
             return ""
         default_ms = self.kind.parse(self.default) if self.default else 0
@@ -149,6 +153,19 @@ def key(kind: Kind, default: str | None, help: str, section: str = "") -> Any:
 def keys_of(table: type[attrs.AttrsInstance], prefix: str = "") -> dict[str, Key]:
     """Return the keys of a table by name, in order. `prefix` goes before the name of each attribute."""
     return {f"{prefix}{field.name}": field.metadata["key"] for field in attrs.fields(table) if "key" in field.metadata}
+
+
+def parse_keys(keys: Mapping[str, Key], texts: Mapping[str, str]) -> dict[str, Any]:
+    """
+    Return the value of each of `keys`. A key that isn't in `texts` has its default, or None if it has none.
+
+    :raises ConfigError: a key is unknown, or a value isn't valid.
+    """
+    unknown = next((name for name in texts if name not in keys), None)
+    if unknown is not None:
+        raise ConfigError(unknown_key(unknown, keys))
+    given = {name: texts.get(name, known.default) for name, known in keys.items()}
+    return {name: None if text is None else keys[name].parse(name, text) for name, text in given.items()}
 
 
 def unknown_key(name: str, known: Iterable[str]) -> str:
@@ -327,6 +344,30 @@ def _parse_loopback(text: str) -> str:
     return text
 
 
+def _parse_interface(text: str) -> str:
+    try:
+        return text if is_wildcard(text) else interface_address(text)
+    except ValueError:
+        raise ValueError("is not a network interface, an IP address or a host name of this machine") from None
+
+
+def _doubt_interface(host: str) -> str:
+    own = hidden_loopback(host)
+    return f"means {own} on this machine, so only local clients can connect" if own else ""
+
+
+def _parse_public_address(text: str) -> str:
+    if not text:
+        return ""
+    try:
+        host, port = parse_address(text, None)
+    except ValueError:
+        raise ValueError("is not an address with a port; use host:port") from None
+    if is_wildcard(host):
+        raise ValueError("can't be reached from other machines; use the address of this machine")
+    return format_address(host, port)
+
+
 def one_of(*words: str) -> Kind:
     """Return the kind that is one of these words."""
     allowed = " or ".join(words)
@@ -349,6 +390,8 @@ NAME = Kind("1 to 64 letters, digits, dots, hyphens and underscores", _parse_nam
 PATH = Kind("A path", parse_path)
 ADDRESS = Kind("An address", _parse_text)
 IP_ADDRESS = Kind("An IP address", _parse_ip)
+INTERFACE = Kind("A network interface, an IP address or a host name", _parse_interface, doubt=_doubt_interface)
+PUBLIC_ADDRESS = Kind("host:port", _parse_public_address)
 LOOPBACK_ADDRESS = Kind("127.0.0.1 or ::1", _parse_loopback)
 HOST_LIST = Kind("Host names with commas between them", _parse_hosts, is_list=True)
 ADDRESS_LIST = Kind("Addresses with commas between them", _parse_list, is_list=True)

@@ -5,32 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import attrs
-from twisted.internet.endpoints import quoteStringArgument
 
-from txraft.config.values import PORT, YES_NO, Key, Kind, key, keys_of, milliseconds, size, unknown_key, whole
 from txraft.errors import ConfigError
+from txraft.frontend import ConnectionLimits
+from txraft.frontend.options import (
+    INTERFACE,
+    PORT,
+    PUBLIC_ADDRESS,
+    YES_NO,
+    Key,
+    key,
+    keys_of,
+    milliseconds,
+    parse_keys,
+    size,
+    whole,
+)
 from txraft.kv.store.entries import MAX_OVERHEAD_BYTES
-from txraft.net.addresses import format_address, interface_address, is_wildcard, parse_address
-
-
-def _parse_interface(text: str) -> str:
-    try:
-        return text if is_wildcard(text) else interface_address(text)
-    except ValueError:
-        raise ValueError("is not a network interface, an IP address or a host name of this machine") from None
-
-
-def _parse_client_address(text: str) -> str:
-    if not text:
-        return ""
-    try:
-        host, port = parse_address(text, None)
-    except ValueError:
-        raise ValueError("is not an address with a port; use host:port") from None
-    if is_wildcard(host):
-        raise ValueError("can't be reached from other machines; use the address of this machine")
-    return format_address(host, port)
-
+from txraft.net.addresses import is_wildcard
 
 _STATE_SIZE = size(0)
 _LEAST_STATE_BYTES = 4096
@@ -56,14 +48,14 @@ class KeyValueOptions:
         section="Key-value store",
     )
     interface: str = key(
-        Kind("A network interface, an IP address or a host name", _parse_interface),
+        INTERFACE,
         "127.0.0.1",
         "Address on which kv_port listens. Other servers redirect clients to it, so it can't be a loopback address if "
         "clients are on other machines. Anybody who can connect can read and change the data, unless you add users "
         "with `raftctl user`.",
     )
     address: str = key(
-        Kind("host:port", _parse_client_address),
+        PUBLIC_ADDRESS,
         "",
         "Address to which other servers redirect clients, if it isn't kv_interface and kv_port. Set it if clients "
         "reach this server through NAT, or if kv_interface is 0.0.0.0.",
@@ -109,28 +101,18 @@ class KeyValueOptions:
     )
 
     @property
-    def request_bytes(self) -> int:
-        """
-        The size at which an incomplete request closes the connection.
-
-        It is twice the limits of key and value, so a client whose value is slightly too long still gets a proper error.
-        """
-        return 2 * (self.max_key_bytes + self.max_value_bytes) + 64 * 1024
-
-    @property
-    def pipeline_bytes(self) -> int:
-        """The size of one client's pending requests at which the server stops reading from it."""
-        return 2 * self.request_bytes
-
-    @property
-    def endpoint(self) -> str:
-        """The port to listen on, as a Twisted endpoint string."""
-        return f"tcp:{self.port}:interface={quoteStringArgument(self.interface)}"
-
-    @property
-    def client_address(self) -> str:
-        """The address to which other servers redirect clients."""
-        return self.address or format_address(self.interface, self.port)
+    def connection_limits(self) -> ConnectionLimits:
+        """The limits for the port."""
+        # Twice the limits of key and value, so a client whose value is slightly too long still gets a proper error.
+        request_bytes = 2 * (self.max_key_bytes + self.max_value_bytes) + 64 * 1024
+        return ConnectionLimits(
+            request_bytes,
+            pending=self.max_pipeline,
+            pending_bytes=2 * request_bytes,
+            unread_bytes=self.max_unread_bytes,
+            idle_s=self.idle_timeout / 1000,
+            connections=self.max_connections,
+        )
 
     def check_fits(self, max_command_bytes: int) -> None:
         """
@@ -156,11 +138,7 @@ def parse_options(options: Mapping[str, str]) -> KeyValueOptions:
 
     :raises ConfigError: a key is unknown, or a value isn't valid.
     """
-    unknown = next((name for name in options if name not in OPTIONS), None)
-    if unknown is not None:
-        raise ConfigError(unknown_key(unknown, OPTIONS))
-    values = [known.parse(name, options.get(name, known.default or "")) for name, known in OPTIONS.items()]
-    parsed = KeyValueOptions(*values)
+    parsed = KeyValueOptions(*parse_keys(OPTIONS, options).values())
     if is_wildcard(parsed.interface) and not parsed.address:
         raise ConfigError(
             f"kv_interface={parsed.interface} stands for all addresses of this machine; set kv_address to the one that "

@@ -7,14 +7,15 @@ Twisted imports this module whenever it lists plugins, so the server and its par
 from __future__ import annotations
 
 import random
-from functools import partial
 from hashlib import sha1
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zope.interface import implementer
 
 from txraft.errors import ConfigError
-from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin, ITextPlugin
+from txraft.frontend import Host, Plugin
+from txraft.interfaces import ISimulatedPlugin, IStateMachine, ITextPlugin
+from txraft.kv.options import OPTIONS, parse_options
 from txraft.kv.store.entries import (
     Op,
     Query,
@@ -33,75 +34,38 @@ from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import MAX_INTEGER
 from txraft.kv.store.versions import VERSION
 
-if TYPE_CHECKING:
-    from txraft.kv.options import KeyValueOptions
-
 SIMULATED_VALUE_BYTES = 40
 """The longest value in simulated clusters: short, so that APPEND reaches it."""
 
 
-@implementer(IStateMachinePlugin, ITextPlugin, ISimulatedPlugin)
-class KeyValuePlugin:
-    """See `IStateMachinePlugin` and the other two interfaces. The keys in raft.conf are in `txraft.kv.options`."""
+@implementer(ITextPlugin, ISimulatedPlugin)
+class KeyValuePlugin(Plugin):
+    """See `Plugin` and the two interfaces. The keys in raft.conf are in `txraft.kv.options`."""
 
     name = "kv"
     description = "keys and values, for Redis clients and for telnet"
     version = VERSION
+    keys = OPTIONS
 
     def build(self, options: dict[str, str]) -> IStateMachine:
-        self._parse(options)
+        parse_options(options)
         return KeyValueMachine()
 
-    def service(self, node: Any, machine: IStateMachine, options: dict[str, str]) -> object:
-        from typing import cast
-
-        from twisted.internet import reactor
-        from twisted.internet.interfaces import IReactorTime
-        from twisted.internet.threads import deferToThreadPool
-
-        from txraft.kv.server.connection import Context
-        from txraft.kv.server.protocol import Bounds
-        from txraft.kv.server.service import KeyValueFactory, KeyValueService
-        from txraft.kv.server.upkeep import Upkeep
-        from txraft.kv.store.commands import Limits
-        from txraft.node.logins import Logins
-
-        parsed = self._parse(options)
+    def front_end(self, host: Host, machine: Any, options: dict[str, str]) -> None:
         if not isinstance(machine, KeyValueMachine):
             raise ConfigError(f"state_machine: the kv service needs the kv machine, not {type(machine).__name__}")
-        parsed.check_fits(node.settings.max_command_bytes)
-        machine.read_elapsed_ms = lambda: node.raft.elapsed_ms
-        limits = Limits(parsed.max_key_bytes, parsed.max_value_bytes)
-        bounds = Bounds(
-            parsed.request_bytes,
-            parsed.max_pipeline,
-            parsed.pipeline_bytes,
-            parsed.max_unread_bytes,
-            parsed.idle_timeout / 1000,
-        )
-        clock = cast(IReactorTime, reactor)
-        threads: Any = reactor
-        node.logins = Logins(node, clock, partial(deferToThreadPool, threads, threads.getThreadPool()), has_keys=True)
-        context = Context(node, machine, limits, logins=node.logins, port=parsed.port, allows_scripts=parsed.scripts)
-        factory = KeyValueFactory(context, bounds, parsed.max_connections, clock)
-        service = KeyValueService(node, factory, parsed.endpoint, parsed.client_address, clock)
-        Upkeep(node, machine, parsed.max_state_bytes, clock).setServiceParent(service)
-        node.meters.count_clients = lambda: len(context.sessions)
-        service.listens_on = parsed.interface, parsed.port
-        return service
+        # Under asyncio, earlier releases opened no port. A program that names none may run several servers.
+        if host.has_installed_reactor or "kv_port" in options:
+            from txraft.kv.server.service import serve
 
-    def _parse(self, options: dict[str, str]) -> KeyValueOptions:
-        from txraft.kv.options import parse_options
-
-        return parse_options(options)
+            serve(host, machine, parse_options(options))
 
     def command_from_text(self, text: str, options: dict[str, str]) -> bytes:
         """Return the command for `set KEY VALUE` or `del KEY`, as telnet clients type it."""
-        from txraft.kv.server.lines import INVALID
-        from txraft.kv.server.protocol import parse_plain_line
+        from txraft.kv.server.lines import INVALID, parse_plain_line
         from txraft.kv.store.commands import Kind, Limits, WrongRequest
 
-        parsed = self._parse(options)
+        parsed = parse_options(options)
         try:
             kind, request = parse_plain_line(Limits(parsed.max_key_bytes, parsed.max_value_bytes), text.encode())
         except WrongRequest as error:

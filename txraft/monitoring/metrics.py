@@ -64,7 +64,7 @@ class Metrics:
         if self._certificate_end_s is not None:
             end_s = self._certificate_end_s()
             yield _gauge("certificate_expiry_timestamp_seconds", "When this server's certificate expires.", end_s)
-        yield from self._of_machine(node.machine)
+        yield from self._of_machine(node.machine, node.meters.of_plugin)
 
     def _of_verdict(self, status: NodeStatus) -> Iterator[Metric]:
         labels = ["server_id", "cluster_id", "version"]
@@ -82,12 +82,14 @@ class Metrics:
         yield problems
         yield _gauge("ready", "1 if this server can serve clients.", not self._health.ready())
 
-    def _of_machine(self, machine: Any) -> Iterator[Metric]:
-        """Yield what the machine's `metrics` returns, if it has that method. Its mistakes spare the other metrics."""
-        if not callable(getattr(machine, "metrics", None)):
+    def _of_machine(self, machine: Any, of_plugin: Mapping[str, float]) -> Iterator[Metric]:
+        """Yield the plugin's metrics, and those of the machine's `metrics`. Their mistakes spare the other metrics."""
+        has_metrics = callable(getattr(machine, "metrics", None))
+        if not has_metrics and not of_plugin:
             return
         try:
-            found, has_failed = list(_machine_metrics(machine.metrics())), False
+            found = [*_named("machine", machine.metrics() if has_metrics else {}), *_named("plugin", of_plugin)]
+            has_failed = False
         except Exception:
             found, has_failed = [], True
             if not self._has_logged:
@@ -97,7 +99,7 @@ class Metrics:
         yield _gauge("metrics_of_machine_failed", "1 if the state machine's metrics are left out.", has_failed)
 
 
-def _machine_metrics(values: Mapping[str, float]) -> Iterator[Metric]:
+def _named(owner: str, values: Mapping[str, float]) -> Iterator[Metric]:
     """:raises ValueError: a name can't be that of a metric, or a value isn't a number."""
     families = Counter(name.removesuffix("_total") for name in values)
     for name, value in values.items():
@@ -106,7 +108,7 @@ def _machine_metrics(values: Mapping[str, float]) -> Iterator[Metric]:
         if not isinstance(value, int | float):
             raise ValueError(f"the metric {name} is {type(value).__name__}; use int or float")
         make = _counter if name.endswith("_total") else _gauge
-        yield make(f"machine_{name}", f"The state machine's {name}.", value)
+        yield make(f"{owner}_{name}", f"The {owner}'s {name}.", value)
 
 
 def _of_raft(status: NodeStatus, meters: Meters) -> Iterator[Metric]:

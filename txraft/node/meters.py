@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 
 from txraft.errors import OutcomeUnknown
@@ -22,6 +23,7 @@ class Meters:
     :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
     :ivar leader_changes: terms in which this server has known a leader.
     :ivar count_clients: returns how many clients are connected. The service for clients sets it.
+    :ivar of_plugin: the numbers that the plugin counts, by name. See `Host.metrics`.
     """
 
     def __init__(self, seconds: Callable[[], float] = float, syncs: Histogram | None = None) -> None:
@@ -36,6 +38,7 @@ class Meters:
         self.campaigns = 0
         self.leader_changes = 0
         self.count_clients: Callable[[], int] | None = None
+        self.of_plugin: dict[str, float] = defaultdict(int)
         self._campaign_term = 0
         self._led_term = 0
 

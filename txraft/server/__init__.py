@@ -1,4 +1,4 @@
-"""Puts a server together and runs it as a process: `tap` for `twistd`, `embedding` inside of another program."""
+"""Puts a server together (`plan`, `assembly`) and runs it: `tap` for `twistd`, `embedding` in another program."""
 
 from txraft.compat.moved import also_has_names_of
 

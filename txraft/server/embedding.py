@@ -34,9 +34,10 @@ from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server import processes
+from txraft.server.assembly import make_server
+from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
-from txraft.server.tap import Plan, make_plan, make_server
 from txraft.typed.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 
@@ -295,8 +296,8 @@ def serve(
 
     Or without a file: `serve(Bank, data_dir="bank-data")`.
 
-    The start raises `CannotStart`. See `RaftService`, also for the parameters. A plugin's own ports stay closed; call
-    `server.node.propose` instead.
+    The start raises `CannotStart`. See `RaftService`, also for the parameters. The ports of a `txraft.frontend.Plugin`
+    open. Those of other plugins stay closed; call `server.node.propose` instead.
     """
     return AsyncServer(RaftService(path, machine, None, user, password, **settings))
 

@@ -10,22 +10,24 @@ from typing import Any
 from zope.interface import implementer
 
 from txraft.errors import ConfigError, MachineError
-from txraft.interfaces import ISimulatedPlugin, IStateMachine, IStateMachinePlugin
+from txraft.frontend import Host, Plugin
+from txraft.interfaces import ISimulatedPlugin, IStateMachine
 from txraft.typed.calls import is_command
 from txraft.typed.determinism import doubts
 from txraft.typed.generics import class_of
 from txraft.typed.invented import invent_call
 from txraft.typed.machine import Machine
 from txraft.typed.parts import layout_of
+from txraft.typed.port import listen
 from txraft.typed.records import classes_in
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import methods_of, types_of
 
 
-@implementer(IStateMachinePlugin, ISimulatedPlugin)
-class TypedPlugin:
+@implementer(ISimulatedPlugin)
+class TypedPlugin(Plugin):
     """
-    See `IStateMachinePlugin` and `ISimulatedPlugin`.
+    See `Plugin` and `ISimulatedPlugin`.
 
     The name is that of the class: `BankAccounts` becomes `bank_accounts`.
     """
@@ -61,9 +63,8 @@ class TypedPlugin:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.
             return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]
 
-    def service(self, node: object, machine: IStateMachine, options: dict[str, str]) -> object:
-        """Return None: the server opens `client_port` for every typed machine."""
-        return None
+    def front_end(self, host: Host, machine: Any, options: dict[str, str]) -> None:
+        listen(host, machine)
 
     def command(self, rng: random.Random) -> bytes:
         return self._invent(True, rng)

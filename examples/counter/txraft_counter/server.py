@@ -1,30 +1,24 @@
-"""Serves clients. They send lines with a number to add, or with "?". The reply is the total."""
+import re
 
-from twisted.application.strports import service
-from twisted.internet.protocol import Factory
-from twisted.protocols.basic import LineReceiver
+from txraft.frontend import LineConnection
 
-
-class CounterProtocol(LineReceiver):
-    delimiter = b"\n"
-    MAX_LENGTH = 18
-
-    def __init__(self, node):
-        self.node = node
-
-    def lineReceived(self, line):
-        try:
-            # `int` checks the line. If a wrong command reached `apply`, it would stop every server.
-            answer = self.node.read(b"") if line.strip() == b"?" else self.node.propose(b"%d" % int(line))
-        except ValueError:
-            self.sendLine(b"expected a number or ?")
-        else:
-            # The next line waits for this answer. Otherwise, a read could overtake the write before it.
-            self.pauseProducing()
-            answer.addCallbacks(str, lambda failure: failure.getErrorMessage())
-            answer.addCallback(lambda text: self.sendLine(text.encode()))
-            answer.addCallback(lambda _: self.resumeProducing())
+# The port checks each number. If a wrong command reached `apply`, it would stop every server.
+is_number = re.compile(rb"[+-]?\d{1,18}").fullmatch
 
 
-def counter_service(node, port):
-    return service(f"tcp:{port}:interface=127.0.0.1", Factory.forProtocol(lambda: CounterProtocol(node)))
+class CounterConnection(LineConnection):
+    how_to_log_in = "this cluster has users; send login NAME PASSWORD"
+
+    async def answer(self, line: bytes) -> bytes:
+        match line.split(maxsplit=2):
+            case [amount] if is_number(amount):
+                return b"%d" % await self.propose(amount)
+            case [b"?"]:
+                return b"%d" % await self.read(b"")
+            case [b"watch", seen] if is_number(seen):
+                return b"%d" % await self.watch(b"", lambda total: total != int(seen))
+            case [b"login", name, password]:
+                is_right = await self.log_in(name.decode(errors="replace"), password)
+                return b"OK" if is_right else b"ERROR wrong user or password"
+        self.host.metrics["wrong_lines_total"] += 1
+        return b"ERROR expected a number, ?, watch NUMBER or login NAME PASSWORD"

@@ -2,4 +2,4 @@
 
 from txraft.compat.moved import also_has_names_of
 
-also_has_names_of(__name__, "txraft.kv.server.protocol")
+also_has_names_of(__name__, *(f"{__name__}.{name}" for name in ("protocol", "pipeline", "scheduling", "lines")))

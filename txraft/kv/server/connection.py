@@ -13,10 +13,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import attrs
 
+from txraft.frontend import Host
+from txraft.kv.server.scheduling import Searches, Turn
 from txraft.kv.store.commands import Arguments, Limits
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.resp import RESP2, RESP3, Formats, Verbatim
@@ -24,9 +26,8 @@ from txraft.kv.store.values import NOT_AN_INTEGER, SYNTAX_ERROR, Refused, Status
 from txraft.sessions.users import ANYBODY, DEFAULT, User
 
 if TYPE_CHECKING:
-    from txraft.kv.server.notifications import Notifier
+    from txraft.kv.server.notifications import Notifier, Subscriber
     from txraft.kv.server.transactions import Transaction
-    from txraft.node.logins import Logins
 
 REDIS_VERSION = b"7.0.0"
 """The version that clients see. They decide by it which commands they may use."""
@@ -39,28 +40,28 @@ class Context:
     """
     What all connections of a server share.
 
-    :ivar node: the RaftNode.
-    :ivar sessions: the open connections, by id.
-    :ivar notifier: sends keyspace notifications. The factory of the connections sets it.
+    :ivar sessions: the open connections, by id. `subscribers` has their protocols.
+    :ivar notifier: sends keyspace notifications. `service.listen` sets it.
     :ivar connections: how many there have been since the start, and `requests`, how many requests were answered.
-    :ivar max_connections: the most that are open at a time. The factory of the connections sets it.
+    :ivar max_connections: the most that are open at a time. `service.listen` sets it.
     :ivar started: when this server started, on the monotonic clock.
     :ivar port: the port for clients.
     :ivar run_id: differs after each start.
     :ivar allows_scripts: `kv_scripts`.
-    :ivar logins: None if clients needn't log in.
     """
 
-    node: Any
+    host: Host
     machine: KeyValueMachine
     limits: Limits
     notifier: Notifier = attrs.field(init=False, repr=False)
     sessions: dict[int, Session] = attrs.field(factory=dict)
+    subscribers: dict[int, Subscriber] = attrs.field(factory=dict)
+    turn: Turn = attrs.Factory(lambda self: Turn(self.host.reactor), takes_self=True)
+    searches: Searches = attrs.Factory(lambda self: Searches(self.host.reactor), takes_self=True)
     connections: int = 0
     requests: int = 0
     max_connections: int = 0
     started: float = attrs.field(factory=time.monotonic)
-    logins: Logins | None = None
     port: int = 0
     run_id: str = attrs.field(factory=lambda: os.urandom(20).hex())
     allows_scripts: bool = True
@@ -317,7 +318,7 @@ def hello(session: Session, arguments: Arguments) -> object:
         b"proto": session.protocol_version,
         b"id": session.id,
         b"mode": b"standalone",
-        b"role": lambda: b"master" if session.context.node.status().role == "leader" else b"replica",
+        b"role": lambda: b"master" if session.context.host.status().role == "leader" else b"replica",
         b"modules": [],
     }
 

@@ -23,7 +23,6 @@ from txraft.kv.store.glob import MAX_PATTERN_BYTES, glob_matcher
 from txraft.kv.store.resp import Verbatim
 from txraft.kv.store.values import NOT_AN_INTEGER, Refused, parse_integer, wrong_arity
 from txraft.net.addresses import parse_address
-from txraft.node.memory import peak_bytes, resident_bytes
 
 SLOTS = 1 << 14
 
@@ -51,7 +50,7 @@ def _members(context: Context) -> list[_Member]:
 
     That is the leader. If none is known, it's this server, which passes requests on as soon as there is one.
     """
-    status = context.node.status()
+    status = context.host.status()
     master_id = status.leader_id or status.server_id
     members = [
         _Member(
@@ -111,7 +110,7 @@ def _shards(context: Context) -> object:
 
 
 def _nodes(context: Context) -> bytes:
-    members, term = _members(context), context.node.status().term
+    members, term = _members(context), context.host.status().term
     lines = []
     for member in members:
         flags = ("myself," if member.is_own else "") + ("master" if member.is_master else "slave")
@@ -123,7 +122,7 @@ def _nodes(context: Context) -> bytes:
 
 
 def _cluster_info(context: Context) -> bytes:
-    status = context.node.status()
+    status = context.host.status()
     facts = {
         "cluster_state": "ok" if status.leader_id else "fail",
         "cluster_slots_assigned": SLOTS,
@@ -139,7 +138,7 @@ def _cluster_info(context: Context) -> bytes:
 
 
 def _my_id(context: Context) -> bytes:
-    return _Member(context.node.status().server_id, "", 0, False, True, 0).id.encode()
+    return _Member(context.host.status().server_id, "", 0, False, True, 0).id.encode()
 
 
 _CLUSTER: dict[bytes, Callable[[Context], object]] = {
@@ -165,7 +164,7 @@ def role(session: Session, arguments: Arguments) -> object:
 
 
 def _role(context: Context) -> object:
-    members, status = _members(context), context.node.status()
+    members, status = _members(context), context.host.status()
     if status.leader_id == status.server_id:
         replicas = [[member.host.encode(), b"%d" % member.port, b"%d" % member.offset] for member in members[1:]]
         return [b"master", status.commit_index, replicas]
@@ -187,7 +186,7 @@ def wait(session: Session, arguments: Arguments) -> object:
         return Refused(b"ERR timeout is not an integer or out of range")
     if timeout_ms < 0:
         return Refused(b"ERR timeout is negative")
-    return lambda: sum(member.role == "voter" for member in session.context.node.status().members) // 2
+    return lambda: sum(member.role == "voter" for member in session.context.host.status().members) // 2
 
 
 # -- this server
@@ -249,8 +248,8 @@ def _info(context: Context, wanted: set[str]) -> bytes:
 
 
 def _info_sections(context: Context) -> dict[str, dict[str, object]]:
-    status = context.node.status()
-    keys, memory_bytes = len(context.machine), resident_bytes()
+    status = context.host.status()
+    keys, (memory_bytes, peak_bytes) = len(context.machine), context.host.memory_bytes()
     usage, uptime_s = resource.getrusage(resource.RUSAGE_SELF), int(time.monotonic() - context.started)
     return {
         "Server": {
@@ -273,7 +272,7 @@ def _info_sections(context: Context) -> dict[str, dict[str, object]]:
             "used_memory": memory_bytes,
             "used_memory_human": f"{memory_bytes / 2**20:.2f}M",
             "used_memory_rss": memory_bytes,
-            "used_memory_peak": max(memory_bytes, peak_bytes()),
+            "used_memory_peak": max(memory_bytes, peak_bytes),
             "used_memory_dataset": context.machine.used_bytes,
             "maxmemory": context.machine.max_bytes,
             "maxmemory_policy": "noeviction",
@@ -300,7 +299,7 @@ def _info_sections(context: Context) -> dict[str, dict[str, object]]:
 
 def _replication(context: Context) -> dict[str, object]:
     """Return the role and the other servers, in the words of Redis, which has only two roles."""
-    members, status = _members(context), context.node.status()
+    members, status = _members(context), context.host.status()
     if status.role == "leader":
         replicas = members[1:]
         return {"role": "master", "connected_slaves": len(replicas), "master_repl_offset": status.commit_index} | {

@@ -1,13 +1,40 @@
-"""The replies to plain lines such as `get key`, which are raftcore's protocol."""
+"""Plain lines such as `get key`, which are raftcore's protocol, and their replies."""
 
 from __future__ import annotations
 
 from txraft.errors import NotLeader
+from txraft.kv.store.commands import Kind, Limits, WrongRequest, check_key, check_value
+from txraft.kv.store.entries import GET_PREFIX, Op, SetFlag, pack_fields, pack_set_with
 from txraft.kv.store.resp import Formats, Raw, explained, one_line
 from txraft.kv.store.values import Refused, Status
 
 INVALID = Status(b"INVALID_FOMRAT")
 """Spelt as in raftcore, whose clients expect it."""
+
+PLAIN_WORDS = frozenset((b"get", b"set", b"del"))
+
+
+def parse_plain_line(limits: Limits, line: bytes) -> tuple[Kind, bytes]:
+    """
+    Return kind and bytes of `get KEY`, `set KEY VALUE` or `del KEY`.
+
+    The value is the rest of the line, including spaces.
+
+    :raises WrongRequest: the line is invalid, or key or value is too long.
+    """
+    word, _, rest = line.partition(b" ")
+    if word == b"set":
+        key, space, value = rest.partition(b" ")
+        if not key or not space:
+            raise WrongRequest(INVALID)
+        check_key(limits, key)
+        return Kind.WRITE, pack_set_with(key, check_value(limits, value), SetFlag.RETURN_OLD)
+    if word not in (b"get", b"del") or not rest or b" " in rest:
+        raise WrongRequest(INVALID)
+    check_key(limits, rest)
+    if word == b"get":
+        return Kind.READ, GET_PREFIX + rest
+    return Kind.WRITE, pack_fields(Op.DELETE, [rest])
 
 
 def _value_line(value: bytes) -> bytes:

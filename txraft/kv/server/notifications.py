@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from twisted.python.failure import Failure
 
 from txraft.kv.server.connection import REFUSED_SUBSCRIBE, Session
+from txraft.kv.server.scheduling import Turn
 from txraft.kv.server.transactions import InOrder
 from txraft.kv.store.access import KEYSPACE
 from txraft.kv.store.commands import Arguments, WrongRequest, check_key
@@ -26,9 +27,6 @@ from txraft.kv.store.glob import MAX_PATTERN_BYTES, glob_matcher
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.resp import RESP3, Formats, Raw
 from txraft.kv.store.values import Refused
-
-if TYPE_CHECKING:
-    from txraft.kv.server.protocol import Turn
 
 KEYEVENT = b"__keyevent@0__:"
 

@@ -19,6 +19,8 @@ from twisted.python.failure import Failure
 from txraft.kv.server.connection import Session
 from txraft.kv.store.commands import Arguments, WrongRequest, check_keys
 from txraft.kv.store.entries import Op, Query, pack_fields, pack_transaction
+from txraft.kv.store.lua_states import sha1_hex
+from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import MAX_WATCHED, Refused
 from txraft.sessions.users import User
 
@@ -55,6 +57,11 @@ def sources_in(name: str, arguments: Arguments) -> Arguments:
     if name == "script":
         return arguments[2:] if arguments[1].upper() == b"LOAD" else ()
     return arguments[1:2] if name in ("eval", "eval_ro") else ()
+
+
+def not_stored(machine: KeyValueMachine, sources: Sequence[bytes]) -> list[bytes]:
+    """Return those of the scripts that the machine doesn't have."""
+    return [source for source in dict.fromkeys(sources) if sha1_hex(source) not in machine.scripts]
 
 
 def pack_loads(sources: Sequence[bytes]) -> bytes:
@@ -149,7 +156,7 @@ class Transaction:
 def multi(session: Session, arguments: Arguments) -> object:
     if session.transaction is not None:
         return Refused(b"ERR MULTI calls can not be nested")
-    session.transaction = Transaction(session.context.node.settings.max_command_bytes)
+    session.transaction = Transaction(session.context.host.settings.max_command_bytes)
     return True
 
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.application.service import Service
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall
 
 from txraft.errors import TxraftError
+from txraft.frontend import USUAL_WAIT_S, Host, Reason
 from txraft.kv.store.entries import pack_limit
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.reason import USUAL_WAIT_S, Reason
 
 INTERVAL_S = 0.1
 WARNING_PERCENT = 80
@@ -23,14 +21,14 @@ class Upkeep(Service):
     :param max_bytes: `kv_max_state_bytes` of this server. None: the cluster keeps the limit that it has.
     """
 
-    def __init__(self, node: Any, machine: KeyValueMachine, max_bytes: int | None, clock: IReactorTime) -> None:
-        self._node = node
+    def __init__(self, host: Host, machine: KeyValueMachine, max_bytes: int | None) -> None:
+        self._host = host
         self._machine = machine
         self._max_bytes = max_bytes
-        self._clock = clock
+        self._clock = host.reactor
         self._call: IDelayedCall | None = None
         self._is_proposing = False
-        node.checks.append(self.reasons)
+        host.add_check(self.reasons)
 
     def startService(self) -> None:
         """Begin the work."""
@@ -46,25 +44,21 @@ class Upkeep(Service):
     def _work(self) -> None:
         # Without writes, nothing else frees deleted values.
         self._call = self._clock.callLater(0 if self._machine.free_slice() else INTERVAL_S, self._work)
-        if self._max_bytes is not None and self._differs() and self._is_leader() and not self._is_proposing:
+        if self._max_bytes is not None and self._differs() and self._host.is_leader and not self._is_proposing:
             self._is_proposing = True
             # After a refusal, the next round tries again.
-            proposed = self._node.propose(pack_limit(self._max_bytes), forward=False)
+            proposed = self._host.propose(pack_limit(self._max_bytes), forward=False)
             proposed.addErrback(lambda failure: failure.trap(TxraftError)).addBoth(self._proposed)
 
     def _proposed(self, outcome: object) -> object:
         self._is_proposing = False
         return outcome
 
-    def _is_leader(self) -> bool:
-        raft = self._node.live_raft()
-        return raft is not None and raft.leader_id == raft.server_id
-
     def _differs(self) -> bool:
         return self._machine.version >= 3 and self._max_bytes not in (None, self._machine.max_bytes)
 
     def reasons(self) -> list[Reason]:
-        """Return what an operator should know about the limit. See `RaftNode.checks`."""
+        """Return what an operator should know about the limit. See `Host.add_check`."""
         used, limit = self._machine.used_bytes, self._machine.max_bytes
         found = []
         if limit and 100 * used >= WARNING_PERCENT * limit:

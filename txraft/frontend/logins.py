@@ -18,7 +18,7 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock, succeed
@@ -29,11 +29,9 @@ from twisted.python.failure import Failure
 
 from txraft.core.levels import Level
 from txraft.errors import UserRefused
+from txraft.node import RaftNode
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
-
-if TYPE_CHECKING:
-    from txraft.node.node import RaftNode
 
 WRONG_S = 2.0
 """How long a client waits for the answer to a wrong password."""
@@ -56,7 +54,7 @@ class _Check:
 
 class Logins:
     """
-    The clients of one server. The service that listens for them makes this object, and sets `RaftNode.logins`.
+    The users of one server. Its `Host` makes this object, and sets `RaftNode.logins` if a port has users.
 
     :param run_in_thread: calls a function with arguments in another thread. Returns a Deferred of the result.
     :param has_keys: whether users can be limited to some keys.

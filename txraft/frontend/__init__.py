@@ -1,0 +1,34 @@
+"""
+The only way from a port for clients to the server. The key-value store and typed machines use it like any plugin.
+
+- `plugin`: the base class of plugins. `options` has what they need to declare their keys in raft.conf.
+- `host`: what the server offers to a plugin: proposals, reads, watches, status, users, metrics and ports.
+- `connection`: the base protocol, with back-pressure, slow and dead clients, and the login gate.
+- `lines`: a connection for requests and replies of one line each.
+- `logins`: checks passwords, and changes the cluster's users.
+"""
+
+from txraft.frontend.connection import Connection, ConnectionFactory, ConnectionLimits
+from txraft.frontend.host import Host
+from txraft.frontend.lines import LineConnection
+from txraft.frontend.logins import Logins
+from txraft.frontend.plugin import Plugin
+from txraft.node import NodeStatus, Session
+from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.sessions.users import ANYBODY, User
+
+__all__ = [
+    "ANYBODY",
+    "USUAL_WAIT_S",
+    "Connection",
+    "ConnectionFactory",
+    "ConnectionLimits",
+    "Host",
+    "LineConnection",
+    "Logins",
+    "NodeStatus",
+    "Plugin",
+    "Reason",
+    "Session",
+    "User",
+]

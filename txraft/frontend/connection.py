@@ -1,0 +1,362 @@
+"""
+The base of all connections of clients: back-pressure, slow and dead clients, and the login gate.
+
+A connection counts its pending requests and its unread replies, and stops reading at a limit. So one client can't fill
+the server's memory. TCP then slows that client down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
+from twisted.internet.interfaces import IAddress, IDelayedCall, IPushProducer
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.logger import Logger
+from twisted.protocols.policies import TimeoutMixin
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from txraft.net.tcp import describe_address, has_vanished, tune, write_now
+from txraft.sessions.users import ANYBODY, User
+
+if TYPE_CHECKING:
+    from txraft.frontend.host import Host
+
+VANISHED_S = 60
+"""A client that hasn't answered for this long, not even on the level of TCP, is disconnected."""
+
+UNREAD_S = 5
+"""How long a client with `unread_bytes` of replies may read nothing before it is disconnected."""
+
+
+@attrs.frozen
+class ConnectionLimits:
+    """
+    The limits for the connections of one port.
+
+    :ivar request_bytes: the longest incomplete request.
+    :ivar pending: at so many pending requests, the server stops reading from a client. One last read may exceed this.
+    :ivar pending_bytes: the same for their size.
+    :ivar unread_bytes: a client that leaves so much of its replies unread must read some within 5 s.
+    :ivar idle_s: a client that sends nothing for this long is disconnected. 0: never.
+    :ivar connections: how many clients may be connected at the same time.
+    """
+
+    request_bytes: int = 64 << 10
+    pending: int = 1024
+    pending_bytes: int = 1 << 20
+    unread_bytes: int = 256 << 20
+    idle_s: float = 0
+    connections: int = 1000
+
+
+@implementer(IPushProducer)
+class Connection(Protocol, TimeoutMixin):
+    """
+    The connection of one client. `LineConnection` is a complete one.
+
+    A subclass parses requests in `dataReceived`, and asks `why_not_allowed` before it gives one to `host`. It keeps
+    `pending` and `pending_bytes` up to date, and calls `regulate` after a change. With `idle_s`, it also calls
+    `resetTimeout` for each request.
+
+    :ivar address: the client's host:port.
+    :ivar user: `ANYBODY` while clients need no login. None: the client must log in, or this server is starting.
+    :ivar is_connected: False as soon as either side has closed the connection.
+    :ivar is_behind: the transport has as many replies as it wants to keep for the client.
+    :ivar unread_bytes: of the replies that came while the client was behind.
+    :cvar how_to_log_in: the refusal for a client that must log in.
+    :cvar may_pause: False: a client that reads nothing for a minute is disconnected, however little is unread.
+    :cvar delays_stop: whether a server that stops waits until this connection has closed, for up to `stop_timeout`.
+    """
+
+    how_to_log_in = "this cluster has users; log in first"
+    may_pause = True
+    delays_stop = True
+
+    # Twisted declares ITransport or None, which lacks most methods of a TCP transport.
+    transport: Any
+    factory: ConnectionFactory
+    _log = Logger()
+
+    def __init__(self, factory: ConnectionFactory, address: str) -> None:
+        self.factory = factory
+        self.host = factory.host
+        self.limits = factory.limits
+        self.address = address
+        self.user = self.host.logins.present() if factory.has_users else ANYBODY
+        self.is_connected = False
+        self.is_behind = False
+        self.pending = 0
+        self.pending_bytes = 0
+        self.unread_bytes = 0
+        self._idle_s = self.limits.idle_s
+        self._is_accepted = False
+        self._is_reading = True
+        # The client has left `unread_bytes` of replies unread. It must read some before it sends more.
+        self._is_full = False
+        self._login: Deferred[User | None] | None = None
+        self._lost: Deferred[None] = Deferred()
+
+    # -- the life of the connection
+
+    def connectionMade(self) -> None:
+        """A client has connected."""
+        factory = self.factory
+        self.is_connected = True
+        tune(self.transport, VANISHED_S, self.may_pause)
+        self.setTimeout(self._idle_s or None)
+        self.transport.registerProducer(self, True)
+        factory.connections[self] = None
+        self._is_accepted = factory.accepted < self.limits.connections and not factory.is_finishing
+        factory.accepted += self._is_accepted
+        if not self._is_accepted:
+            self.refuse()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """The connection is closed. Answers that come later are dropped."""
+        self.is_connected = False
+        self.setTimeout(None)
+        if self._login is not None:
+            self._login.cancel()
+        self.factory.connections.pop(self, None)
+        self.factory.accepted -= self._is_accepted
+        self._lost.callback(None)
+
+    def refuse(self) -> None:
+        """Close the new connection, because there are too many. Override this to tell the client."""
+        self.drop(f"there are {self.factory.accepted} others")
+
+    def finish(self) -> None:
+        """
+        Close the connection after the replies that were sent, or at once if the client doesn't read them.
+
+        Called when the server stops, and when the user's rights change. Override this to answer pending requests first.
+        """
+        if self.is_behind:
+            self.is_connected = False
+            self.transport.abortConnection()
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection when the client has read the replies that were sent."""
+        if self.is_connected:
+            self.is_connected = False
+            # Otherwise, the transport would wait for its producer before it closes.
+            self.transport.unregisterProducer()
+            self.transport.loseConnection()
+
+    def drop(self, reason: str) -> None:
+        """Close the connection now, and log why."""
+        if self.is_connected:
+            self._log.warn("closing the connection of {address}: {reason}", address=self.address, reason=reason)
+        self.is_connected = False
+        self.transport.abortConnection()
+
+    def abort(self, failure: Failure) -> None:
+        """Close the connection now, because of an unexpected error. Use this as the last errback of a request."""
+        if failure.check(CancelledError):
+            return
+        self._log.failure(
+            "closing the connection of {address} after an unexpected error", failure, address=self.address
+        )
+        if self.is_connected:
+            self.is_connected = False
+            self.transport.abortConnection()
+
+    # -- back-pressure
+
+    def send(self, data: bytes) -> None:
+        """Send replies. Call `regulate` afterwards."""
+        if self.is_connected:
+            write_now(self.transport, data)
+            if self.is_behind:
+                self.unread_bytes += len(data)
+
+    def regulate(self) -> None:
+        """Stop or resume reading from the client, depending on the limits."""
+        if not self.is_connected:
+            return
+        limits = self.limits
+        if self._is_full is not (self.unread_bytes >= limits.unread_bytes):
+            self._is_full = not self._is_full
+            self.setTimeout(UNREAD_S if self._is_full else self._idle_s or None)
+        may_read = (
+            self.pending < limits.pending
+            and self.pending_bytes < limits.pending_bytes
+            and not self._is_full
+            and not self.is_busy()
+        )
+        if may_read is not self._is_reading:
+            self._is_reading = may_read
+            if may_read:
+                self.transport.resumeProducing()
+            else:
+                self.transport.pauseProducing()
+
+    def is_busy(self) -> bool:
+        """Return whether requests must wait although no limit is reached. By default, while the client is behind."""
+        return self.is_behind
+
+    def pauseProducing(self) -> None:
+        """The client must first read what the transport has for it."""
+        self.is_behind = True
+        self.regulate()
+
+    def resumeProducing(self) -> None:
+        """The client has read everything, or almost."""
+        self.is_behind = False
+        if self._is_full:
+            self.resetTimeout()
+        self.caught_up()
+
+    def stopProducing(self) -> None:
+        """Nothing to do: `connectionLost` follows."""
+
+    def caught_up(self) -> None:
+        """The client has read what was sent. Override this if the connection keeps replies back while it is behind."""
+        self.unread_bytes = 0
+        self.regulate()
+
+    # -- slow and silent clients
+
+    def callLater(self, period: float, func: Callable[[], None]) -> IDelayedCall:
+        """Call `func` after `period` seconds, on the server's reactor."""
+        call: IDelayedCall = self.host.reactor.callLater(period, func)
+        return call
+
+    def timeoutConnection(self) -> None:
+        """The client has sent nothing for `idle_s`, or has read nothing for `UNREAD_S` although it must."""
+        if self._is_full:
+            self.too_slow()
+        else:
+            self.idle()
+
+    def too_slow(self) -> None:
+        """The client leaves too much unread. Disconnect it."""
+        self.drop(f"it leaves {self.unread_bytes} bytes of replies unread")
+
+    def idle(self) -> None:
+        """The client has sent nothing for `idle_s`. Close the connection, unless the client waits for something."""
+        if self.pending:
+            self.setTimeout(self._idle_s)
+        else:
+            self.finish()
+
+    def allow_silence(self) -> None:
+        """From now on, `idle_s` doesn't count for this client."""
+        self._idle_s = 0
+        if not self._is_full:
+            self.setTimeout(None)
+
+    # -- the login gate
+
+    @property
+    def knows_users(self) -> bool:
+        """False after the start, until this server has caught up with the log. Requests wait for `users_changed`."""
+        return self.host.logins.is_ready or not self.factory.has_users
+
+    @property
+    def is_logging_in(self) -> bool:
+        """Whether `log_in` has yet to fire."""
+        return self._login is not None
+
+    def why_not_allowed(self, is_write: bool) -> str:
+        """Return why the client may not write, or may not read. Empty if it may."""
+        if self.user is None:
+            return self.how_to_log_in
+        return f"the user {self.user.name} may only read" if is_write and not self.user.may_write else ""
+
+    def log_in(self, name: str, password: bytes) -> Deferred[bool]:
+        """
+        Check a login, and `become` its user. Fires with False after a while if it is wrong; then `user` is unchanged.
+
+        Call this only if `knows_users`, and one at a time. It is cancelled if the connection is lost.
+        """
+
+        def end(user: Any) -> Any:
+            self._login = None
+            if isinstance(user, User):
+                self.become(user)
+            return user if isinstance(user, Failure) else user is not None
+
+        login = self._login = self.host.logins.login(self.address.rpartition(":")[0], name, password)
+        return login.addBoth(end)
+
+    def become(self, user: User | None) -> None:
+        """From now on, the client has the rights of `user`."""
+        self.user = user
+
+    def note_users(self) -> None:
+        """Called by the factory when the users have changed, or this server has tried to learn who they are."""
+        before, now = self.user, self.host.logins.present(self.user)
+        if before is None or (now is not None and now.has_rights_of(before)):
+            self.become(now)
+            self.users_changed()
+        else:
+            # The client connects again, and gets its present rights.
+            self.user = None
+            self.finish()
+
+    def users_changed(self) -> None:
+        """Take the requests that have waited. If `knows_users` is still false, `host.logins.problem` says why."""
+
+
+class ConnectionFactory(Factory):
+    """
+    Makes and keeps the connections of one port. `Host.listen` makes it, and explains the arguments.
+
+    :ivar connections: all that aren't closed yet, the oldest first.
+    :ivar accepted: how many of them weren't refused.
+    """
+
+    noisy = False
+
+    def __init__(
+        self,
+        host: Host,
+        protocol: Callable[[ConnectionFactory, str], Connection],
+        limits: ConnectionLimits,
+        has_users: bool,
+    ) -> None:
+        self._make = protocol
+        self.host = host
+        self.limits = limits
+        self.has_users = has_users
+        self.connections: dict[Connection, None] = {}
+        self.accepted = 0
+        self.is_finishing = False
+
+    def buildProtocol(self, addr: IAddress | None) -> Any:
+        """Return the protocol for a new connection."""
+        return self._make(self, describe_address(addr)[1])
+
+    def note_users(self) -> None:
+        """Tell each connection that the users have changed."""
+        for connection in list(self.connections) if self.has_users else ():
+            connection.note_users()
+
+    def drop_vanished(self) -> None:
+        """Close the connections of clients whose machine has vanished. The port calls this every few seconds."""
+        for connection in list(self.connections):
+            if has_vanished(connection.transport, VANISHED_S):
+                connection.transport.abortConnection()
+
+    def finish(self) -> Deferred[Any]:
+        """Finish each connection. Fires when those with `delays_stop` are closed. `stop_timeout` ends them, too."""
+
+        def abort() -> None:
+            for connection in list(self.connections):
+                connection.transport.abortConnection()
+
+        self.is_finishing = True
+        closed = gatherResults([each._lost for each in self.connections if each.delays_stop])
+        for connection in list(self.connections):
+            connection.finish()
+        if not closed.called:
+            deadline = self.host.reactor.callLater(self.host.settings.stop_timeout / 1000, abort)
+            closed.addCallback(lambda _: deadline.active() and deadline.cancel())
+        return closed

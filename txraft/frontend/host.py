@@ -1,0 +1,228 @@
+"""`Host`: what a server offers to the ports of its state machine."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from twisted.application.internet import TCPServer
+from twisted.application.service import MultiService
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.task import LoopingCall
+from twisted.internet.threads import deferToThreadPool
+
+from txraft.core.levels import CURRENT
+from txraft.errors import FatalError, NotLeader
+from txraft.frontend.connection import VANISHED_S, Connection, ConnectionFactory, ConnectionLimits
+from txraft.frontend.logins import Logins
+from txraft.net.addresses import format_address, is_wildcard, parse_address
+from txraft.node import NodeStatus, RaftNode
+from txraft.node.memory import peak_bytes, resident_bytes
+from txraft.node.reason import Check
+
+_DEFAULT_LIMITS = ConnectionLimits()
+
+
+class Host(MultiService):
+    """
+    One server, as its plugin sees it. The server makes it, and passes it to `Plugin.front_end`.
+
+    It is a Twisted service. Its children start after the node, and stop before it. Call all methods on the reactor's
+    thread.
+
+    `propose`, `propose_many`, `read`, `read_many`, `open_session`, `propose_in_session`, `propose_in_sessions` and
+    `query` are those of `RaftNode`, so they cost no further call. They don't ask which user a client is.
+
+    :param client_port: IP address and port for `listen` without arguments, and the host that clients should use.
+    :ivar reactor: the server's reactor. Under asyncio, it isn't the installed one.
+    :ivar settings: the server's settings, such as `max_command_bytes`.
+    :ivar logins: the cluster's users.
+    :ivar metrics: numbers by name, which begin at 0. `/metrics` shows `errors_total` as `txraft_plugin_errors_total`. A
+        name that ends in `_total` is a counter, and any other is a gauge.
+    :ivar ports: what `listen` has declared.
+    """
+
+    def __init__(self, node: RaftNode, reactor: Any, client_port: tuple[str, int, str] | None = None) -> None:
+        super().__init__()
+        self._node = node
+        self._client_port = client_port
+        self.reactor = reactor
+        self.settings = node.settings
+        self.metrics = node.meters.of_plugin
+        self.ports: list[Port] = []
+        self.logins = Logins(node, reactor, self.run_in_thread)
+        self.logins.on_change = self._note_users
+        self.propose = node.propose
+        self.propose_many = node.propose_many
+        self.read = node.read
+        self.read_many = node.read_many
+        self.open_session = node.open_session
+        self.propose_in_session = node.propose_in_session
+        self.propose_in_sessions = node.propose_in_sessions
+        self.query: Callable[[bytes], object] = node.query
+
+    def listen(
+        self,
+        protocol: Callable[[ConnectionFactory, str], Connection],
+        interface: str = "127.0.0.1",
+        port: int | None = None,
+        *,
+        address: str = "",
+        limits: ConnectionLimits = _DEFAULT_LIMITS,
+        has_users: bool = False,
+    ) -> ConnectionFactory:
+        """
+        Declare a port for clients, and return its factory. It opens when the server starts.
+
+        With `tls_dir`, the port is encrypted. Without it, a port that other machines can reach ends the start, unless
+        raft.conf has accept_no_tls=yes.
+
+        :param protocol: a subclass of `Connection`.
+        :param port: None: `client_port` of raft.conf, on the IP address of `rpc_port`.
+        :param address: host:port to which other servers redirect clients, if it isn't `interface` and `port`. Only that
+            of the first port counts.
+        :param has_users: whether clients must log in as soon as the cluster has users. `raftctl user` needs this.
+        """
+        key, public_host = "", ""
+        if port is None:
+            if self._client_port is None:
+                raise ValueError("this server has no client_port; pass a port")
+            key, (interface, port, public_host) = "client_port", self._client_port
+        # Clients can't connect to a wildcard such as 0.0.0.0, but they can reach the host that the other servers use.
+        if not address and not public_host:
+            public_host = parse_address(self.settings.server_id, port)[0] if is_wildcard(interface) else interface
+        factory = ConnectionFactory(self, protocol, limits, has_users)
+        self.ports.append(Port(factory, interface, port, address or format_address(public_host, port), key))
+        self.ports[-1].setServiceParent(self)
+        self._node.meters.count_clients = lambda: sum(each.factory.accepted for each in self.ports)
+        if has_users:
+            self._node.logins = self.logins
+        return factory
+
+    def startService(self) -> None:
+        """
+        Open the ports, and tell the other servers where the first one is.
+
+        :raises twisted.internet.error.CannotListenError: a port is in use, or this user may not use it.
+        """
+        super().startService()
+        if self.ports:
+            self._node.advertise(client_address=self.ports[0].address)
+        if self._node.logins is self.logins:
+            self.logins.start()
+
+    def stopService(self) -> Deferred[Any]:
+        """Close the ports and their connections."""
+        self.logins.stop()
+        stopped: Deferred[Any] = super().stopService()
+        return stopped
+
+    def _note_users(self) -> None:
+        for port in self.ports:
+            port.factory.note_users()
+
+    def watch(
+        self, request: bytes, is_news: Callable[[Any], bool], on_waiting: Callable[[], object] = lambda: None
+    ) -> Deferred[Any]:
+        """
+        Read like `read`, but wait until `is_news` accepts the answer. Cancel the Deferred to end the watch.
+
+        Under load, a watch skips answers, but never the last one. It fails with `NotLeader` if this server loses the
+        leader.
+
+        :param on_waiting: called if the present answer is no news.
+        """
+
+        async def next_answer() -> object:
+            answer = await self.read(request)
+            if is_news(answer):
+                return answer
+            on_waiting()
+            return await self._node.watches.wait(request, is_news)
+
+        return Deferred.fromCoroutine(next_answer())
+
+    def status(self) -> NodeStatus:
+        """Return this server's role, the leader and the members. Cheap."""
+        return self._node.status()
+
+    def elapsed_ms(self) -> int:
+        """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
+        raft = self._node.raft
+        return 0 if raft is None else raft.elapsed_ms
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this server believes that it leads. Another one may have taken over."""
+        raft = self._node.live_raft()
+        return raft is not None and raft.leader_id == raft.server_id
+
+    def without_leader(self) -> NotLeader | None:
+        """Return the refusal that says why this server knows no leader, or None if it knows one."""
+        raft = self._node.raft
+        return None if raft is None or raft.leader_id is not None else self._node.not_leader(raft)
+
+    @property
+    def failure(self) -> FatalError | None:
+        """Why this server has stopped by itself; None if it hasn't."""
+        return self._node.failure
+
+    @property
+    def is_quarantined(self) -> bool:
+        """Whether this server's state differs from the others'. Then `query` may give wrong answers."""
+        return self._node.replicas.is_quarantined
+
+    @property
+    def has_installed_reactor(self) -> bool:
+        """Whether `reactor` is `twisted.internet.reactor`."""
+        return self.reactor is sys.modules.get("twisted.internet.reactor")
+
+    def outdated_servers(self) -> list[str]:
+        """Return the members that aren't known to have this server's version of the state machine."""
+        return self._node.upgrades.outdated()
+
+    def all_have_this_release(self) -> bool:
+        """Return whether all members know the formats of this server's release of txraft."""
+        return self._node.upgrades.all_know(CURRENT)
+
+    def memory_bytes(self) -> tuple[int, int]:
+        """Return how much memory this process uses now, and how much it has used at most."""
+        return resident_bytes(), peak_bytes()
+
+    def add_check(self, check: Check) -> None:
+        """Add a quick function that returns a `Reason` for each problem. `raftctl why` and the verdict show them."""
+        self._node.checks.append(check)
+
+    def run_in_thread(self, function: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
+        """Call a function in another thread. Fires with its result."""
+        return deferToThreadPool(self.reactor, self.reactor.getThreadPool(), function, *arguments)
+
+
+class Port(TCPServer):
+    """
+    One port of a `Host`.
+
+    :ivar address: where other servers send clients.
+    :ivar key: the key in raft.conf that has the port; empty if it is one of the plugin's.
+    """
+
+    def __init__(self, factory: ConnectionFactory, interface: str, port: int, address: str, key: str) -> None:
+        super().__init__(port, factory, interface=interface, reactor=factory.host.reactor)
+        self.factory = factory
+        self.listens_on = interface, port
+        self.address = address
+        self.key = key
+        self._look_for_vanished = LoopingCall(factory.drop_vanished)
+        self._look_for_vanished.clock = factory.host.reactor
+
+    def startService(self) -> None:
+        """Listen on the port, unless `privilegedStartService` already does."""
+        super().startService()
+        self._look_for_vanished.start(VANISHED_S / 4)
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop listening, and close all connections. See `ConnectionFactory.finish`."""
+        if self._look_for_vanished.running:
+            self._look_for_vanished.stop()
+        return gatherResults([maybeDeferred(super().stopService), self.factory.finish()])

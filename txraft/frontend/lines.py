@@ -1,0 +1,141 @@
+"""A connection for requests and replies of one line each."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IHalfCloseableProtocol
+from twisted.internet.protocol import connectionDone
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from txraft.errors import FatalError, NotAllowed, Refusal, Stopped
+from txraft.frontend.connection import Connection, ConnectionFactory
+
+
+@implementer(IHalfCloseableProtocol)
+class LineConnection(Connection):
+    """
+    Answers each line of a client with one line. A subclass writes `answer`.
+
+    A line waits until the one before it is answered. So a read never overtakes a write of the same client.
+    `propose`, `read` and `watch` are those of `Host`, but raise `NotAllowed` if the client's user lacks the right.
+    """
+
+    def __init__(self, factory: ConnectionFactory, address: str) -> None:
+        super().__init__(factory, address)
+        self._rest = b""
+        self._lines: deque[bytes] = deque()
+        self._is_answering = False
+        self._is_finishing = False
+        self._watch: Deferred[Any] | None = None
+
+    async def answer(self, line: bytes) -> bytes:
+        """
+        Return the reply to a request. Both are without the end of the line. Twisted runs this, also under asyncio.
+
+        :raises Refusal: the client gets `ERROR` and the message. Any other exception closes the connection.
+        """
+        raise NotImplementedError(f"{type(self).__name__} needs a method `async def answer(self, line)`")
+
+    def propose(self, command: bytes) -> Deferred[Any]:
+        """Replicate a command, and fire with its result."""
+        self._require(is_write=True)
+        return self.host.propose(command)
+
+    def read(self, request: bytes) -> Deferred[Any]:
+        """Fire with the answer to a query."""
+        self._require(is_write=False)
+        return self.host.read(request)
+
+    async def watch(self, request: bytes, is_news: Callable[[Any], bool]) -> Any:
+        """Return the first answer to a query that `is_news` accepts."""
+        self._require(is_write=False)
+        self._watch = self.host.watch(request, is_news)
+        if self._is_finishing:
+            self._watch.cancel()
+        try:
+            return await self._watch
+        except CancelledError:
+            raise Stopped("the watch has ended, because the connection is closing") from None
+
+    def _require(self, is_write: bool) -> None:
+        if why := self.why_not_allowed(is_write):
+            raise NotAllowed(why)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Queue the complete lines."""
+        if self._is_finishing or not self.is_connected:
+            return
+        self.resetTimeout()
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        if max(map(len, [*lines, self._rest])) > self.limits.request_bytes:
+            self.drop(f"it has sent a line of more than {self.limits.request_bytes} bytes")
+            return
+        self._lines += lines
+        self.pending += len(lines)
+        self.pending_bytes += sum(map(len, lines))
+        self._go_on()
+
+    def users_changed(self) -> None:
+        """Answer the lines that have waited for this server's start."""
+        if self.host.logins.problem is not None:
+            while self._lines:
+                self._reply(_error(self.host.logins.problem))
+        self._go_on()
+
+    def caught_up(self) -> None:
+        """Answer the lines that have waited for the client to read."""
+        self.unread_bytes = 0
+        self._go_on()
+
+    def _go_on(self) -> None:
+        if not self._is_answering:
+            self._is_answering = True
+            Deferred.fromCoroutine(self._answer_all()).addErrback(self.abort)
+        self.regulate()
+
+    async def _answer_all(self) -> None:
+        while self._lines and self.is_connected and self.knows_users and not self.is_behind:
+            try:
+                self._reply(await self.answer(self._lines[0].removesuffix(b"\r")))
+            except (Refusal, FatalError) as error:
+                self._reply(_error(error))
+        self._is_answering = False
+        if self._is_finishing and not self._lines:
+            self.close()
+
+    def _reply(self, reply: bytes) -> None:
+        """Send the reply to the first line."""
+        self.pending -= 1
+        self.pending_bytes -= len(self._lines.popleft())
+        self.send(reply + b"\r\n")
+        self.regulate()
+
+    def finish(self) -> None:
+        """Take no more lines, and close after the last reply. A client that doesn't read is disconnected at once."""
+        if self.is_behind:
+            super().finish()
+        self.readConnectionLost()
+
+    def readConnectionLost(self) -> None:
+        """The client has sent its last line, but may still read replies. It may also be gone, so its watch ends."""
+        self._is_finishing = True
+        if self._watch is not None:
+            self._watch.cancel()
+        self._go_on()
+
+    def writeConnectionLost(self) -> None:
+        """Nothing to do: the server never closes only this direction."""
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """End the client's watch."""
+        super().connectionLost(reason)
+        self.readConnectionLost()
+
+
+def _error(error: BaseException) -> bytes:
+    return b"ERROR " + " ".join(str(error).split()).encode()

@@ -1,0 +1,421 @@
+"""`make_server` makes a server with a real disk, network and clock. It starts nothing."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import random
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
+from twisted.internet.threads import deferToThreadPool
+
+from txraft.admin.http.gate import Gate, read_token
+from txraft.admin.http.service import AdminService, host_names, metrics_service
+from txraft.admin.operations import Operations
+from txraft.admin.private_files import read_private
+from txraft.config import report
+from txraft.config.disk import make_store
+from txraft.config.keys import Config, cluster_id_of
+from txraft.config.plugins import command_from_text, id_of
+from txraft.config.reading import check_client_port
+from txraft.errors import CannotStart, ConfigError
+from txraft.frontend import ConnectionFactory, Host, Plugin
+from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.monitoring.monitor import Monitor
+from txraft.net.addresses import parse_address
+from txraft.net.client_tls import own_files
+from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
+from txraft.net.refused import FILE as REFUSED_FILE
+from txraft.node import RaftNode
+from txraft.node.forking import Forker
+from txraft.node.identity import restored_alone
+from txraft.node.reason import Reason
+from txraft.node.settings import NodeSettings
+from txraft.server.open_files import Peers
+from txraft.server.plain_ports import PlainPorts
+from txraft.server.plan import Plan
+from txraft.server.renewal import Renewal
+from txraft.server.service import (
+    DeathWatch,
+    FileCheck,
+    FrontEnd,
+    Greeting,
+    Part,
+    ReservedPort,
+    unchanged,
+)
+from txraft.storage.writer import WriterThread
+
+if TYPE_CHECKING:
+    from txraft.net.tls import Credentials, Tls
+
+MIN_CONNECT_S = 0.75
+"""
+How long an attempt to connect to another server lasts at least.
+
+If the first packet of a connection is lost, TCP repeats it after 1, 3 and 7 s. A new attempt comes sooner.
+"""
+
+
+@attrs.frozen
+class Server:
+    """
+    A server that isn't started yet.
+
+    :ivar http: None if the admin HTTP is off.
+    :ivar tls: None if connections aren't encrypted.
+    :ivar parts: everything that has to be started, in this order.
+    :ivar warnings: returns sentences about its encryption, for `why`.
+    :ivar effects: what to do for each key that takes effect without a restart. See `Reload`.
+    """
+
+    node: RaftNode
+    transport: PeerTransport
+    http: AdminService | None
+    tls: Tls | None
+    parts: Sequence[Part]
+    warnings: Callable[[], Sequence[str]] = tuple
+    effects: Mapping[str, Callable[[Config], None]] = attrs.Factory(dict)
+
+
+def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
+    """
+    Return the server that `plan` describes. It may block the reactor for `max_wait_s` for each write to its disk.
+
+    :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
+    """
+    config, plugin, plain = plan.config, plan.plugin, PlainPorts(plan.config)
+
+    def warnings() -> list[str]:
+        return [*(tls or plain).warnings(), *renewal.warnings()]
+
+    try:
+        machine = plugin.build(config.machine_options)
+        rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
+        plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
+        tls = make_tls(config, reactor)
+        secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
+        rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
+        transport = make_transport(config, rpc_port, reactor, tls)
+        node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s)
+        front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
+        operations = make_operations(plan, node, transport, tls, warnings)
+        http_port, http = make_http(config, operations, reactor, secure_http, plain)
+        manholes = make_manholes(config, operations, reactor)
+    except ConfigError as error:
+        raise CannotStart(str(config.located(error))) from None
+    except ValueError as error:
+        # Such as a path with a null character.
+        raise CannotStart(f"{config.file}: {error}") from None
+    renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
+    # They stop in the reverse order: first the connections of clients, then the node, then the ports.
+    services = (
+        (rpc_port, "rpc_port"),
+        (http_port, "http_server_port"),
+        *((port, key) for port, _, key in manholes),
+        *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
+        (node, "data_dir"),
+        (DeathWatch(node, config.data_dir), "data_dir"),
+        (Monitor(operations.health, operations.history, reactor), "data_dir"),
+        (FileCheck(reactor, node), "data_dir"),
+        (renewal, "tls_dir"),
+        (front_end, front_end_key),
+        (http, "http_server_port"),
+        *((manhole, key) for _, manhole, key in manholes),
+        (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *warnings()]), "data_dir"),
+        (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
+    )
+    parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
+    return Server(node, transport, http, tls, parts, warnings, renewal.effects)
+
+
+def make_operations(
+    plan: Plan, node: RaftNode, transport: PeerTransport, tls: Tls | None, warnings: Callable[[], Sequence[str]]
+) -> Operations:
+    """Return what the admin HTTP and the manhole offer."""
+    return Operations(
+        node,
+        transport.probe,
+        read_command=functools.partial(command_from_text, plan.plugin, plan.config.machine_options),
+        warnings=warnings,
+        refused_names=lambda: tls.refused if tls is not None else (),
+        certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
+    )
+
+
+def front_end_maker(
+    config: Config, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
+) -> Callable[[str], FrontEnd]:
+    """Return a function that makes the part for the state machine's ports. It gets the place of their key."""
+    takes_passwords = config.accept_no_client_certificate and node.logins is not None
+    if tls is not None and takes_passwords:
+        node.logins.on_open = tls.close_anonymous
+
+    def secure(factory: IProtocolFactory) -> IProtocolFactory:
+        if tls is None:
+            return factory
+        # A port without logins would let everybody in.
+        if takes_passwords and isinstance(factory, ConnectionFactory) and factory.has_users:
+            return tls.client_listener(factory, needs_login=lambda: node.sessions.users.stranger is None)
+        return tls.client_listener(factory)
+
+    # The plugin may open ports that it hasn't declared.
+    check = functools.partial(plain.check, "state_machine")
+    return lambda where: FrontEnd(where, reactor, node, secure, check)
+
+
+def _parts(
+    config: Config, services: Sequence[tuple[Any, str]], front_end: Any, make_front: Callable[[str], FrontEnd]
+) -> list[Part]:
+    """Return a part for each service that isn't None. If it can't start, the error has the line of its key."""
+    parts: list[Part] = []
+    for service, key in services:
+        if service is not None:
+            where = config.places.get(key, key)
+            parts.append(make_front(where) if service is front_end else Part(where))
+            service.setServiceParent(parts[-1])
+    return parts
+
+
+def make_front_end(
+    plugin: IStateMachinePlugin, node: RaftNode, machine: IStateMachine, config: Config, reactor: Any, plain: PlainPorts
+) -> tuple[Any, str, tuple[str, int] | None]:
+    """
+    Return the service for the state machine's clients, the key in raft.conf that has its port, and where it listens.
+
+    The service is None if there is none. So is the address, if the service doesn't say.
+
+    :raises ConfigError: another port of this server is the same.
+    """
+    host = Host(node, reactor, (config.rpc_bind_ip, config.client_port, config.interface))
+    service: Any = None
+    if isinstance(plugin, Plugin) and type(plugin).service is Plugin.service:
+        plugin.front_end(host, machine, config.machine_options)
+        service = host if any(host) else None
+    elif host.has_installed_reactor:
+        # Such a plugin listens on the installed reactor. Under asyncio, that one may never run.
+        service = plugin.service(node, machine, config.machine_options)
+    key = f"{plugin.name}_port"
+    ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []
+    if hasattr(service, "listens_on"):
+        ports.append((key, service.listens_on))
+    for port_key, address in ports:
+        check_client_port(config, port_key, *address)
+        plain.check(f"{plugin.name}_interface", *address)
+    return (service, *ports[0]) if ports else (service, key, None)
+
+
+def reload_effects(
+    transport: PeerTransport, http: AdminService | None, tls: Tls | None = None
+) -> dict[str, Callable[[Config], None]]:
+    """Return what to do for each key that takes effect without a restart. See `Reload`."""
+
+    def change_bandwidth(config: Config) -> None:
+        transport.snapshot_bandwidth = config.snapshot_bandwidth
+        if http is not None:
+            http.resource.bandwidth = config.snapshot_bandwidth
+
+    effects: dict[str, Callable[[Config], None]] = {"snapshot_bandwidth": change_bandwidth}
+    if tls is not None:
+        effects["tls_dir"] = lambda config: tls.use(read_tls_dir(config))
+    if http is None:
+        return effects
+    gate = http.resource.gate
+
+    def change_token(config: Config) -> None:
+        if config.admin_token_file is not None:
+            gate.token = read_token(config.admin_token_file)
+
+    def change_monitor_token(config: Config) -> None:
+        gate.monitor_token = _monitor_token(config)
+
+    return effects | {"admin_token_file": change_token, "monitor_token_file": change_monitor_token}
+
+
+def _monitor_token(config: Config) -> bytes | None:
+    path = config.monitor_token_file
+    return read_token(path, "monitor_token_file") if path is not None else None
+
+
+def make_http(
+    config: Config,
+    operations: Operations,
+    reactor: Any,
+    secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
+    plain: PlainPorts | None = None,
+) -> tuple[ReservedPort, AdminService] | tuple[None, None]:
+    """
+    Return the port and the service of the admin HTTP, or None for both if it is off.
+
+    :raises ConfigError: the file with the token can't be used.
+    """
+    if config.http_server_port is None:
+        return None, None
+    (plain or PlainPorts(config)).check("http_bind_ip", config.http_bind_ip, config.http_server_port)
+    token = read_token(config.admin_token_file) if config.admin_token_file is not None else None
+    names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
+    gate = Gate(names, operations.is_member, token, _monitor_token(config))
+    port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port, secure)
+    return port, AdminService(reactor, operations, gate, port, config.admin_address, config.snapshot_bandwidth)
+
+
+def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[Service]:
+    """Return the port and the service of `metrics_port`, or nothing if it is off."""
+    if config.metrics_port is None or config.metrics_bind_ip is None:
+        return []
+    port = ReservedPort(reactor, config.metrics_bind_ip, config.metrics_port)
+    return [port, metrics_service(reactor, operations, port)]
+
+
+def make_manholes(config: Config, operations: Operations, reactor: Any) -> list[tuple[ReservedPort, Service, str]]:
+    """
+    Return port, service and key in raft.conf for each port of the manhole that is on. See `Manhole`.
+
+    :raises ConfigError: a file with passwords or keys can't be used.
+    """
+    if config.manhole_port is None and config.manhole_ssh_port is None:
+        return []
+    # Imported only if needed, because the manhole imports many other modules.
+    from txraft.admin.manhole.service import Manhole
+
+    def run_in_thread(function: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
+        return deferToThreadPool(reactor, reactor.getThreadPool(), function, *arguments)
+
+    manhole = Manhole(operations, reactor, config.manhole_mode, config.manhole_max_connections)
+    found: list[tuple[ReservedPort, Service, str]] = []
+    if config.manhole_port is not None and config.manhole_password_file is not None:
+        port = ReservedPort(reactor, config.manhole_bind_ip, config.manhole_port)
+        found.append((port, manhole.by_telnet(port, config.manhole_password_file, run_in_thread), "manhole_port"))
+    if config.manhole_ssh_port is not None and config.manhole_authorized_keys is not None:
+        port = ReservedPort(reactor, config.manhole_ssh_bind_ip, config.manhole_ssh_port)
+        by_ssh = manhole.by_ssh(port, config.manhole_host_key, config.manhole_authorized_keys)
+        found.append((port, by_ssh, "manhole_ssh_port"))
+    return found
+
+
+def make_tls(config: Config, reactor: Any) -> Tls | None:
+    """
+    Return what encrypts the connections of this server, or None if `tls_dir` isn't set.
+
+    :raises ConfigError: a file there can't be used, or a package is missing.
+    """
+    if config.tls_dir is None:
+        return None
+    credentials = read_tls_dir(config)
+    from txraft.net.tls import Tls
+
+    return Tls(credentials, reactor, config.accept_no_tls)
+
+
+def read_tls_dir(config: Config) -> Credentials:
+    """
+    Return what this server shows and accepts, from the files in `tls_dir`.
+
+    :raises ConfigError: a file there can't be used, or a package is missing.
+    """
+    assert config.tls_dir is not None
+    try:
+        from txraft.net.tls import read_credentials
+    except ImportError as error:
+        raise ConfigError(f"tls_dir: {error.name} is not installed: pip install 'txraft[tls]'") from None
+    paths = own_files(config.tls_dir, "server")
+    certificate, key, authorities = map(read_private, paths, ["tls_dir"] * 3, (0, 0o027, 0))
+    refused = os.path.join(config.tls_dir, REFUSED_FILE)
+    try:
+        names = read_private(refused, "tls_dir", 0o022) if os.path.lexists(refused) else ""
+        return read_credentials(certificate, key, authorities, config.server_id, names, [*map(os.path.basename, paths)])
+    except ValueError as error:
+        raise ConfigError(f"tls_dir: {config.tls_dir}: {error}") from None
+
+
+def make_transport(config: Config, rpc_port: ReservedPort, reactor: Any, tls: Tls | None) -> PeerTransport:
+    """Return the transport to the other servers, not started yet."""
+    # A server that is further away couldn't take part in elections.
+    election_s = config.max_election_timeout / 1000
+    endpoint = client_endpoint(reactor, config.rpc_port, max(MIN_CONNECT_S, election_s))
+    return PeerTransport(
+        reactor=reactor,
+        listen_endpoint=rpc_port,
+        client_endpoint=endpoint if tls is None else tls.dialler(endpoint),
+        max_message_bytes=config.max_message_bytes,
+        max_peer_queue_bytes=config.max_peer_queue_bytes,
+        rng=random.Random(),
+        snapshot_bandwidth=config.snapshot_bandwidth,
+        # TLS needs one more round trip.
+        handshake_s=max(MIN_HANDSHAKE_S, election_s) * (1 if tls is None else 2),
+    )
+
+
+def make_node(
+    config: Config,
+    machine: IStateMachine,
+    transport: PeerTransport,
+    reactor: Any,
+    machine_id: str,
+    max_wait_s: float = 0.0,
+) -> RaftNode:
+    """Return the node, not started yet."""
+    log_writer, snapshot_writer = (
+        WriterThread(reactor, max_wait_s=max_wait_s),
+        WriterThread(reactor, "txraft-snapshots"),
+    )
+    node = RaftNode(
+        settings=node_settings(config),
+        log_store=make_store(config, log_writer, snapshot_writer, machine_id),
+        transport=transport,
+        machine=machine,
+        clock=reactor,
+        rng=random.Random(),
+        wall_ms=lambda: time.time_ns() // 1_000_000,
+        forker=Forker(reactor, config.snapshot_child_timeout / 1000) if hasattr(os, "fork") else None,
+    )
+    # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
+    node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
+    restored_name = cluster_id_of(config.cluster_name, [config.server_id])
+    node.checks.append(lambda: restored_alone(node.identity, node.raft, node.settings.bootstrap, restored_name))
+    return node
+
+
+def node_settings(config: Config) -> NodeSettings:
+    """
+    Return the settings of the node. They have the same names as the keys in `config`.
+
+    :raises ConfigError: two timeouts are so close together that they have the same number of ticks.
+    """
+    shared = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if hasattr(config, name)}
+    settings = NodeSettings(bootstrap=config.founders, **shared)
+    try:
+        settings.for_core()
+    except ValueError:
+        # Two ticks, because times are rounded to ticks.
+        step = math.ceil(2000 * settings.tick_s)
+        raise ConfigError(
+            f"min_election_timeout={config.min_election_timeout} must be at least {step} ms more than "
+            f"heartbeat_rate={config.heartbeat_rate}, and {step} ms less than "
+            f"max_election_timeout={config.max_election_timeout}"
+        ) from None
+    return settings
+
+
+def client_endpoint(
+    reactor: Any, default_port: int, timeout_s: float = MIN_CONNECT_S
+) -> Callable[[str], IStreamClientEndpoint]:
+    """
+    Return a function that makes the endpoint for a server's address. Each attempt looks up the host name again.
+
+    :param timeout_s: how long TCP may take to connect to one IP address.
+    """
+
+    def endpoint(server_id: str) -> IStreamClientEndpoint:
+        host, port = parse_address(server_id, default_port)
+        return HostnameEndpoint(reactor, host, port, timeout=timeout_s)
+
+    return endpoint

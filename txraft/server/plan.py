@@ -1,0 +1,64 @@
+"""What a server is made from: a checked configuration, and the plugin of its state machine."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import attrs
+
+from txraft.config import report
+from txraft.config.keys import Config
+from txraft.config.plugins import declared_keys, find_state_machine
+from txraft.config.reading import NotInDns, load_config
+from txraft.config.values import Key
+from txraft.errors import CannotStart
+from txraft.frontend import Plugin
+from txraft.interfaces import IStateMachinePlugin
+
+if TYPE_CHECKING:
+    pass
+
+
+@attrs.frozen
+class Plan:
+    """A checked configuration, and the plugin of its state machine."""
+
+    config: Config
+    plugin: IStateMachinePlugin
+
+    def warnings(self) -> list[str]:
+        """Return sentences about likely mistakes in both."""
+        return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, Plugin) else ())]
+
+
+class NotYetInDns(CannotStart):
+    """Nothing is wrong with the configuration, but this server's own name can't be resolved."""
+
+
+def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMachinePlugin | None = None) -> Plan:
+    """
+    Read and check the configuration. For `path` and `overrides`, see `load_config`.
+
+    :param plugin: the state machine; None for the one that the configuration names.
+    :raises CannotStart: the configuration has errors. The message has one line for each.
+    """
+    # Without the cache, Twisted would log a broken plugin several times.
+    find = functools.cache(lambda wanted: plugin or find_state_machine(wanted))
+
+    def keys(wanted: str) -> Mapping[str, Key] | None:
+        return declared_keys(find(wanted))
+
+    try:
+        config = load_config(path, overrides, lambda wanted: str(find(wanted).name), machine_keys=keys)
+    except ExceptionGroup as problems:
+        kind = NotYetInDns if all(isinstance(problem, NotInDns) for problem in problems.exceptions) else CannotStart
+        raise kind("\n".join(str(problem) for problem in problems.exceptions)) from None
+    if path is not None and not config.places and not overrides and not os.path.exists(config.core_map_file):
+        raise CannotStart(
+            f"{path}: this file has no settings, so the server would wait for ever. For a cluster of one, add the line "
+            "servers=127.0.0.1. `raftctl init` writes a file for several servers"
+        )
+    return Plan(config, find(config.state_machine))
