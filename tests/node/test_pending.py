@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import NotLeader, OutcomeUnknown
-from txraft.node.pending import GATHER_TURNS, LARGE_BATCH, Proposals, Reads
+from txraft.node.pending import GATHER_TURNS, LARGE_BATCH, OnlyHere, Proposals, Reads
 from txraft.testing.world.cluster import Cluster
 
 
@@ -17,6 +17,12 @@ def gathered(count: int) -> Proposals:
     for _ in range(count):
         proposals.gather(b"x")
     return proposals
+
+
+def add_read(reads: Reads, requests: list[bytes], is_many: bool, forward: bool = True) -> Deferred[Any]:
+    waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
+    reads.add(requests, is_many, waiter)
+    return waiter
 
 
 def test_a_lone_proposal_is_due_at_once():
@@ -97,16 +103,16 @@ def test_commands_proposed_together_fail_as_soon_as_one_of_them_is_lost():
 
 def test_new_reads_that_must_not_be_forwarded_fail_when_the_server_does_not_lead():
     reads, outcomes = Reads(), []
-    reads.add([b"a"], is_many=True, forward=False).addErrback(lambda failure: outcomes.append(failure.type))
-    reads.add([b"b"], is_many=True)
-    reads.refuse_new(NotLeader(None))
+    add_read(reads, [b"a"], is_many=True, forward=False).addErrback(lambda failure: outcomes.append(failure.type))
+    add_read(reads, [b"b"], is_many=True)
+    reads.refuse_new(lambda: NotLeader(None))
     assert (outcomes, reads.count) == ([NotLeader], 1)
 
 
 def test_refused_reads_are_no_longer_pending():
     """Otherwise a server that lost its leadership a few times would refuse all reads as overloaded."""
     reads, outcomes = Reads(), []
-    reads.add([b"a", b"b"], is_many=True).addErrback(lambda failure: outcomes.append(failure.type))
+    add_read(reads, [b"a", b"b"], is_many=True).addErrback(lambda failure: outcomes.append(failure.type))
     assert reads.count == 2
     reads.take_new()
     reads.refuse_asked(NotLeader(None))
@@ -152,9 +158,9 @@ def test_a_callback_that_ends_the_last_proposal_leaves_the_others_their_results(
 def test_a_callback_that_refuses_all_reads_leaves_one_answer_to_each():
     """C12."""
     reads, outcomes = Reads(), []
-    first = reads.add([b"a"], is_many=False)
+    first = add_read(reads, [b"a"], is_many=False)
     first.addCallback(lambda _: reads.refuse_all(NotLeader(None)))
-    reads.add([b"b"], is_many=False).addErrback(lambda failure: outcomes.append(failure.type))
+    add_read(reads, [b"b"], is_many=False).addErrback(lambda failure: outcomes.append(failure.type))
     reads.confirm(reads.take_new(), 1)
     reads.answer(1, lambda request: request, is_over=lambda: False)
     assert (first.called, outcomes, reads.count) == (True, [NotLeader], 0)
@@ -167,7 +173,7 @@ def test_a_query_that_would_end_the_process_fails_only_its_read():
         raise SystemExit(2)
 
     reads, failures = Reads(), []
-    reads.add([b"x"], False).addErrback(failures.append)
+    add_read(reads, [b"x"], False).addErrback(failures.append)
     reads.confirm(reads.take_new(), 0)
     reads.answer(0, query, lambda: False)
     assert [failure.getErrorMessage() for failure in failures] == ["the query raised SystemExit(2)"]

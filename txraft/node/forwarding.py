@@ -25,6 +25,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from math import inf
 
 import attrs
@@ -338,7 +339,7 @@ class Forwarder:
         if self._proposals.gathered_count:
             self._accepted.clear()
             server = self._server
-            refusal, deadline = server.not_leader(raft), server.forward_deadline()
+            refusal, deadline = partial(server.not_leader, raft), server.forward_deadline()
             self.outbox.add(self._proposals.take_for_leader(refusal, deadline, server.settings.max_append_bytes))
 
     def send_proposals(self, raft: Raft) -> None:
@@ -477,7 +478,7 @@ class Forwarder:
     def request_reads(self, raft: Raft, is_new: bool) -> None:
         """Ask the leader for its read index, if `is_new` says that there are new reads, or if an answer may be lost."""
         reads, leader_id, now = self._reads, raft.leader_id, self._clock.seconds()
-        reads.expire(self._patience(raft), self._server.not_leader(raft))
+        reads.expire(self._patience(raft), partial(self._server.not_leader, raft))
         if leader_id is None or not reads.are_asked:
             return
         if not is_new and (leader_id, raft.term) == self._reads_asked_of and now < self._ask_reads_at:

@@ -57,10 +57,10 @@ from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.peer_versions import Upgrades
-from txraft.node.pending import Proposals, Reads
+from txraft.node.pending import OnlyHere, Proposals, Reads, Waiter
 from txraft.node.reason import Check, Reason
 from txraft.node.replicas import Replicas
-from txraft.node.session import Session, repeat_if_unknown
+from txraft.node.session import Repeating, Session, repeat_if_unknown
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.slow_leader import SlowLeader
 from txraft.node.snapshots import SnapshotKeeper
@@ -204,6 +204,29 @@ class RaftNode(Service):
             return fail(refusal)
         return self._proposals.gather(command, EntryKind.COMMAND, forward)
 
+    def submit(self, command: bytes, waiter: Waiter) -> None:
+        """
+        Do what `propose` does, without a Deferred. `waiter` is called in a later flush.
+
+        :raises Refusal: nothing was done, and `waiter` isn't called.
+        """
+        try:
+            self.reserve(len(command), len(command), 1, True)
+        except Refusal:
+            self.meters.refused += 1
+            raise
+        self._proposals.add((command,), EntryKind.COMMAND, waiter)
+
+    def submit_in_session(self, entry: bytes, longest: int, waiter: Waiter) -> None:
+        """Like `submit`, for one entry of `propose_session_entries`. Its result may be a `Failure`."""
+        try:
+            self.reserve(len(entry), longest, 1, True)
+        except Refusal:
+            self.meters.refused += 1
+            raise
+        again = partial(self._repeat, [entry], self._server.forward_deadline())
+        self._proposals.add((entry,), EntryKind.SESSION, Repeating(waiter, again))
+
     def propose_many(self, commands: Sequence[bytes], forward: bool = True) -> Deferred[Any]:
         """
         Replicate several commands, next to each other in the log, or none of them. Fires with the list of their
@@ -271,8 +294,7 @@ class RaftNode(Service):
         """Replicate entries of the kind SESSION. See `propose_in_sessions`."""
         outcome = self._propose_all(entries, EntryKind.SESSION, longest, forward)
         if forward:
-            again = partial(self._propose_again, entries)
-            outcome.addErrback(repeat_if_unknown, again, self._clock, self._server.forward_deadline())
+            outcome.addErrback(partial(self._repeat, entries, self._server.forward_deadline()))
         return outcome
 
     def propose_check_entry(self, entry: bytes, forward: bool) -> Deferred[Any]:
@@ -283,9 +305,12 @@ class RaftNode(Service):
             return fail(refusal)
         return self._proposals.gather(entry, EntryKind.CHECK, forward)
 
-    def _propose_again(self, entries: list[bytes]) -> Deferred[Any]:
-        self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
-        return self._proposals.gather_many(entries, EntryKind.SESSION)
+    def _repeat(self, entries: list[bytes], deadline: float, failure: Failure) -> Any:
+        def again() -> Deferred[Any]:
+            self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
+            return self._proposals.gather_many(entries, EntryKind.SESSION)
+
+        return repeat_if_unknown(failure, again, self._clock, deadline)
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
         """
@@ -368,21 +393,33 @@ class RaftNode(Service):
         """
         return self._read(requests, True, forward)
 
+    def submit_read(self, request: bytes, waiter: Waiter) -> None:
+        """Do what `read` does, without a Deferred. See `submit`."""
+        self._add_read((request,), len(request), False, waiter)
+
     def _read(self, requests: Sequence[bytes], is_many: bool, forward: bool) -> Deferred[Any]:
+        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
+        try:
+            self._add_read(requests, max(map(len, requests), default=0), is_many, waiter)
+        except Refusal as refusal:
+            return fail(refusal)
+        return waiter
+
+    def _add_read(self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter) -> None:
         limit = self.settings.max_pending_reads
         try:
-            raft = self._server.running_raft(max(map(len, requests), default=0))
+            raft = self._server.running_raft(longest)
             if self._server.is_quarantined:
                 raise self.replicas.refusal(raft)
-            if not forward or raft.is_outside:
-                self._server.leadership()
+            if not isinstance(raft.role, Leader) and (isinstance(waiter, OnlyHere) or raft.is_outside):
+                raise self._server.not_leader(raft)
             if self._reads.count and self._reads.count + len(requests) > limit:
                 raise Overloaded("max_pending_reads", limit)
-        except Refusal as refusal:
+        except Refusal:
             self.meters.reads_refused += len(requests)
-            return fail(refusal)
+            raise
         self._server.arm_flush()
-        return self._reads.add(requests, is_many, forward)
+        self._reads.add(requests, is_many, waiter)
 
     def end_reads(self, refusal: Refusal) -> None:
         """Fail all reads and watches, because this server's state must not answer them."""
@@ -395,7 +432,7 @@ class RaftNode(Service):
         if not reads:
             return
         if not isinstance(role, Leader):
-            reads.refuse_new(self._server.not_leader(raft))
+            reads.refuse_new(partial(self._server.not_leader, raft))
         is_new = reads.take_new(self._server.forward_deadline()) is not None
         if not isinstance(role, Leader):
             self._forwarder.request_reads(raft, is_new)

@@ -14,9 +14,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
@@ -29,6 +30,25 @@ GATHER_TURNS = 4
 """While nothing is being written, a batch may grow for this many turns."""
 
 
+_log = Logger()
+
+
+class Waiter(Protocol):
+    """Gets the outcome of one request, once. A Deferred is a waiter, but a front end's own object is quicker."""
+
+    def callback(self, result: Any, /) -> None: ...
+
+    def errback(self, error: Exception, /) -> None: ...
+
+
+def _tell(method: Callable[[Any], None], outcome: object) -> None:
+    """Call a method of a waiter. Its mistake must neither stop the server nor cost others their answers."""
+    try:
+        method(outcome)
+    except Exception:
+        _log.failure("cannot deliver an answer")
+
+
 class OnlyHere(Deferred[Any]):
     """The Deferred of a request that fails with `NotLeader` if another server leads."""
 
@@ -38,11 +58,11 @@ class _Many:
     """The waiter for several commands that were proposed together. `results` are those of the first ones so far."""
 
     missing: int
-    deferred: Deferred[Any]
+    deferred: Waiter
     results: list[object] = field(default_factory=list)
 
 
-_Waiter = Deferred[Any] | _Many
+_Waiter = Waiter | _Many
 
 
 def _count(waiter: _Waiter) -> int:
@@ -50,13 +70,13 @@ def _count(waiter: _Waiter) -> int:
     return waiter.missing if isinstance(waiter, _Many) else 1
 
 
-def _deferred(waiter: _Waiter) -> Deferred[Any]:
+def _deferred(waiter: _Waiter) -> Waiter:
     return waiter.deferred if isinstance(waiter, _Many) else waiter
 
 
 def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
     meters.proposals_failed(error, _count(waiter))
-    _deferred(waiter).errback(error)
+    _tell(_deferred(waiter).errback, error)
 
 
 @dataclass(slots=True, eq=False)
@@ -141,12 +161,12 @@ class _Appended:
                 self.next_index = first_index + at
                 if not waiter.missing:
                     waiters.popleft()
-                    waiter.deferred.callback(waiter.results)
+                    _tell(waiter.deferred.callback, waiter.results)
             else:
                 waiters.popleft()
                 at += 1
                 self.next_index = first_index + at
-                waiter.callback(results[at - 1])
+                _tell(waiter.callback, results[at - 1])
         self._meters.applied.add(waited_s, at - start)
 
     def end(self, why: str, kept_index: int) -> None:
@@ -169,10 +189,13 @@ class Proposals:
 
     Commands are gathered until their batch is due, and then appended to the log together. Until then nothing was done
     for them, so that they can be refused.
+
+    :ivar gathered_count: the number of commands in the next batch.
     """
 
     def __init__(self, meters: Meters | None = None) -> None:
         self.meters = meters or Meters()
+        self.gathered_count = 0
         self._began = 0.0
         """When the first of the gathered commands arrived."""
         self._kind = EntryKind.COMMAND
@@ -194,40 +217,32 @@ class Proposals:
 
         :param forward: whether another leader may get the command if this server stops leading before it is appended.
         """
-        if kind is not self._kind:
-            self._begin(kind)
-        if not self._gathered:
-            self._began = self.meters.seconds()
-        self._commands.append(command)
         waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
-        self._gathered.append(waiter)
+        self.add((command,), kind, waiter)
         return waiter
 
     def gather_many(
         self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, forward: bool = True
     ) -> Deferred[Any]:
         """Add several commands to the next batch, next to each other. Fires with the list of their results."""
+        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
+        self.add(commands, kind, _Many(len(commands), waiter))
+        return waiter
+
+    def add(self, commands: Sequence[bytes], kind: EntryKind, waiter: _Waiter) -> None:
+        """Add commands to the next batch. A `Waiter` is for exactly one."""
         if kind is not self._kind:
             self._begin(kind)
         if not self._gathered:
             self._began = self.meters.seconds()
         self._commands += commands
-        waiter = _Many(len(commands), Deferred() if forward else OnlyHere())
+        self.gathered_count += len(commands)
         self._gathered.append(waiter)
-        return waiter.deferred
 
     def _begin(self, kind: EntryKind) -> None:
         if self._commands:
             self._before.append((self._kind, self._commands))
         self._kind, self._commands = kind, []
-
-    @property
-    def gathered_count(self) -> int:
-        """The number of commands in the next batch."""
-        count = len(self._commands)
-        for _, commands in self._before:
-            count += len(commands)
-        return count
 
     def is_due(self, is_writing: bool) -> bool:
         """
@@ -253,7 +268,7 @@ class Proposals:
         """
         self._begin(EntryKind.COMMAND)
         gathered, self._before = self._before, []
-        self._turns, self._last_count = 0, 1
+        self.gathered_count, self._turns, self._last_count = 0, 0, 1
         return gathered
 
     def appended(self, first_index: int, term: int) -> None:
@@ -268,9 +283,9 @@ class Proposals:
         for waiter in waiters:
             _fail(waiter, error, self.meters)
 
-    def take_for_leader(self, error: Exception, deadline: float, max_bytes: int) -> list[Batch]:
+    def take_for_leader(self, refusal: Callable[[], Exception], deadline: float, max_bytes: int) -> list[Batch]:
         """
-        Take out the gathered proposals, for another leader. Those that must not be forwarded fail with `error`.
+        Take out the gathered proposals, for another leader. Those that must not be forwarded fail with `refusal()`.
 
         :param max_bytes: the size of a batch, unless it is a single proposal.
         """
@@ -291,7 +306,7 @@ class Proposals:
                 batches.append(Batch(deadline, self._began, self.meters))
             batches[-1].add(kind, part, (waiter,), size)
         for waiter in refused:
-            _fail(waiter, error, self.meters)
+            _fail(waiter, refusal(), self.meters)
         return batches
 
     def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
@@ -356,13 +371,11 @@ def _as_answer(error: BaseException) -> Exception:
     return RuntimeError(f"the query raised {error!r}")
 
 
+@dataclass(slots=True, eq=False)
 class _Read:
-    __slots__ = ("deferred", "is_many", "requests")
-
-    def __init__(self, requests: Sequence[bytes], is_many: bool, forward: bool) -> None:
-        self.requests = requests
-        self.is_many = is_many
-        self.deferred: Deferred[Any] = Deferred() if forward else OnlyHere()
+    requests: Sequence[bytes]
+    is_many: bool
+    waiter: Waiter
 
     def answer(self, query: Callable[[bytes], object]) -> None:
         answers: list[object] = []
@@ -373,11 +386,9 @@ class _Read:
             except BaseException as error:
                 answers.append(_as_answer(error))
         if self.is_many:
-            self.deferred.callback(answers)
-        elif isinstance(answers[0], Exception):
-            self.deferred.errback(answers[0])
+            _tell(self.waiter.callback, answers)
         else:
-            self.deferred.callback(answers[0])
+            _tell(self.waiter.errback if isinstance(answers[0], Exception) else self.waiter.callback, answers[0])
 
 
 @dataclass(slots=True, eq=False)
@@ -400,6 +411,8 @@ class Reads:
     the new one for the last id.
 
     :ivar count: the number of requests in all reads.
+    :ivar new: the reads that no leader was asked for yet.
+    :ivar confirmed: the reads that wait for the state machine, with their indexes.
     :ivar last_id: the newest read id; 0 before the first one.
     """
 
@@ -407,33 +420,29 @@ class Reads:
         self._meters = meters or Meters()
         self.count = 0
         self.last_id = 0
-        self._new: list[_Read] = []
+        self.new: list[_Read] = []
         self._asked: dict[int, _ReadBatch] = {}
         """By read id, in ascending order."""
-        self._confirmed: deque[tuple[int, _ReadBatch]] = deque()
+        self.confirmed: deque[tuple[int, _ReadBatch]] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._new or self._asked or self._confirmed)
+        return bool(self.new or self._asked or self.confirmed)
 
-    def add(self, requests: Sequence[bytes], is_many: bool, forward: bool = True) -> Deferred[Any]:
+    def add(self, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
         """
-        Add a read. Fires with the answer to its only request, or with a list of answers if `is_many`.
+        Add a read. `waiter` gets the answer to its only request, or a list of answers if `is_many`.
 
         In such a list, an exception that the query raised takes the place of its answer.
-
-        :param forward: whether another leader may be asked.
         """
-        read = _Read(requests, is_many, forward)
         self.count += len(requests)
-        self._new.append(read)
-        return read.deferred
+        self.new.append(_Read(requests, is_many, waiter))
 
     def take_new(self, deadline: float = inf) -> int | None:
         """Return the read id under which to ask for all new reads, or None if there are none."""
-        if not self._new:
+        if not self.new:
             return None
         self.last_id += 1
-        self._asked[self.last_id], self._new = _ReadBatch(deque(self._new), deadline, self._meters.seconds()), []
+        self._asked[self.last_id], self.new = _ReadBatch(deque(self.new), deadline, self._meters.seconds()), []
         return self.last_id
 
     @property
@@ -446,14 +455,14 @@ class Reads:
         A server led after these reads and all earlier ones had arrived. Answer them once `index` is applied.
         """
         while self._asked and (first_id := next(iter(self._asked))) <= read_id:
-            self._confirmed.append((index, self._asked.pop(first_id)))
+            self.confirmed.append((index, self._asked.pop(first_id)))
 
-    def refuse_new(self, error: Exception) -> None:
+    def refuse_new(self, refusal: Callable[[], Exception]) -> None:
         """Fail the new reads that only this server may answer: it doesn't lead any more."""
-        refused = [read for read in self._new if isinstance(read.deferred, OnlyHere)]
+        refused = [read for read in self.new if isinstance(read.waiter, OnlyHere)]
         if refused:
-            self._new = [read for read in self._new if read not in refused]
-            self._refuse(_ReadBatch(deque(refused)), error)
+            self.new = [read for read in self.new if read not in refused]
+            self._refuse(_ReadBatch(deque(refused)), refusal())
 
     def refuse_asked(self, error: Exception) -> None:
         """Fail the reads that aren't confirmed."""
@@ -466,26 +475,26 @@ class Reads:
         Fail the reads that only this server may answer, unless they are confirmed and wait for no entry after
         `kept_index`.
         """
-        batches = [*self._asked.values(), *(batch for index, batch in self._confirmed if index > kept_index)]
+        batches = [*self._asked.values(), *(batch for index, batch in self.confirmed if index > kept_index)]
         for batch in batches:
-            refused = _ReadBatch(deque(read for read in batch.reads if isinstance(read.deferred, OnlyHere)))
+            refused = _ReadBatch(deque(read for read in batch.reads if isinstance(read.waiter, OnlyHere)))
             for read in refused.reads:
                 batch.reads.remove(read)
             self._refuse(refused, error)
 
-    def expire(self, now: float, error: Exception) -> None:
+    def expire(self, now: float, refusal: Callable[[], Exception]) -> None:
         """Fail the reads whose deadline has passed."""
         while self._asked and (first := next(iter(self._asked.items())))[1].deadline <= now:
             del self._asked[first[0]]
-            self._refuse(first[1], error)
-        while self._confirmed and self._confirmed[0][1].deadline <= now:
-            self._refuse(self._confirmed.popleft()[1], error)
+            self._refuse(first[1], refusal())
+        while self.confirmed and self.confirmed[0][1].deadline <= now:
+            self._refuse(self.confirmed.popleft()[1], refusal())
 
     def refuse_all(self, error: Exception) -> None:
         """Fail every read."""
-        batches = [_ReadBatch(deque(self._new)), *self._asked.values(), *(batch for _, batch in self._confirmed)]
-        self._new, self._asked = [], {}
-        self._confirmed.clear()
+        batches = [_ReadBatch(deque(self.new)), *self._asked.values(), *(batch for _, batch in self.confirmed)]
+        self.new, self._asked = [], {}
+        self.confirmed.clear()
         for batch in batches:
             self._refuse(batch, error)
 
@@ -496,26 +505,24 @@ class Reads:
         for read in reads:
             self.count -= len(read.requests)
             self._meters.reads_refused += len(read.requests)
-            read.deferred.errback(error)
+            _tell(read.waiter.errback, error)
 
     def can_answer(self, applied_index: int) -> bool:
         """Whether a read can be answered once everything up to `applied_index` is applied."""
-        return bool(self._confirmed) and self._confirmed[0][0] <= applied_index
+        return bool(self.confirmed) and self.confirmed[0][0] <= applied_index
 
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
         """Answer the reads whose index is applied. Stop once `is_over` returns true, but answer at least one."""
-        while self.can_answer(applied_index):
-            batch = self._confirmed[0][1]
+        is_late = False
+        while not is_late and self.can_answer(applied_index):
+            batch = self.confirmed[0][1]
             reads, answered = batch.reads, 0
-            while reads:
+            while reads and not is_late:
                 read = reads.popleft()
                 self.count -= len(read.requests)
                 answered += len(read.requests)
                 read.answer(query)
-                if is_over():
-                    break
+                is_late = is_over()
             self._meters.reads.add(self._meters.seconds() - batch.began, answered)
-            if self._confirmed and not self._confirmed[0][1].reads:
-                self._confirmed.popleft()
-            if is_over():
-                return
+            if self.confirmed and not self.confirmed[0][1].reads:
+                self.confirmed.popleft()

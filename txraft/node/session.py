@@ -10,11 +10,12 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from txraft.errors import NOTHING_DONE, AnswerNotKept, OutcomeUnknown, SessionExpired
+from txraft.node.pending import Waiter
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]
 """See `RaftNode.propose_in_session`."""
@@ -116,6 +117,21 @@ def repeat_if_unknown(
         raise unknown
 
     return Deferred.fromCoroutine(repeat(failure.value))
+
+
+@attrs.define
+class Repeating:
+    """The waiter for one entry of a session. `again` is `repeat_if_unknown` for a list with that entry."""
+
+    waiter: Waiter
+    again: Callable[[Failure], Any]
+
+    def callback(self, result: Any) -> None:
+        self.waiter.callback(result)
+
+    def errback(self, error: Exception) -> None:
+        outcome: Deferred[Any] = fail(error).addErrback(self.again)
+        outcome.addCallbacks(lambda results: self.callback(results[0]), lambda last: self.waiter.errback(last.value))
 
 
 def has_expired(result: object) -> bool:
