@@ -141,6 +141,22 @@ class SplitterTests(SynchronousTestCase):
                 return 900 <= start <= 1100
         return False
 
+    def test_large_values_are_not_searched(self) -> None:
+        """Searching 64 KiB for headers takes thirty times as long as parsing them."""
+
+        class Splitter(RequestSplitter):
+            def _feed_guarded(self, data: bytes, requests: list[Request]) -> tuple[int, bool]:
+                raise AssertionError(data[:40])
+
+        value = b"\r\n*99\r\n>+" * 7000
+        data = resp("GET", "k") + resp("SET", "k", value) * 5
+        for step in (len(data), 65536, 1448):
+            splitter, requests = Splitter(1 << 20), []
+            for start in range(0, len(data), step):
+                splitter.split(data[start : start + step], requests)
+            self.assertEqual(requests, [[b"GET", b"k"], *[[b"SET", b"k", value]] * 5])
+            self.assertEqual({type(part) for request in requests for part in request}, {bytes})
+
     def test_many_changes_between_lines_and_redis_requests_take_linear_time(self) -> None:
         """For each change, hiredis gets only a small step again, not the whole rest of the data."""
 

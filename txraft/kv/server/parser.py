@@ -4,8 +4,9 @@ Parses the requests of clients, without I/O.
 A client may use the Redis protocol (RESP2 or RESP3) and plain lines such as `get key`, also in turns. A request that
 starts with `*` is a Redis request. Anything else is a line.
 
-hiredis parses the Redis requests. It doesn't tell its position in the stream, and it allocates memory for as many
-arguments as a request announces. `RequestSplitter` solves both, without a Python loop over the requests.
+hiredis parses long pipelines. It doesn't tell its position in the stream, and it allocates memory for as many arguments
+as a request announces. `RequestSplitter` solves both by searching all bytes, without a Python loop over the requests.
+For a lone request or a large value, such a loop is quicker. So each read begins with one.
 """
 
 from __future__ import annotations
@@ -36,7 +37,11 @@ _MIN_ARGUMENT_BYTES = 6
 _STEP_BYTES = 512
 # After each kilobyte, hiredis moves all bytes that it hasn't parsed. So it gets only a few at a time.
 _FEED_BYTES = 8192
-_DIGITS = bytes(len(str(length)) for length in range(1 << 16))
+_DIGITS = b"\1" * 10 + b"\2" * 90 + b"\3" * 900 + b"\4" * 9000
+# The header of an argument, with the end of what comes before it.
+_ARGUMENT = re.compile(rb"\r\n\$(0|[1-9]\d{0,8})\r\n").match
+# The loop in Python takes two requests, and one more for each `_LOOP_BYTES` that it has taken.
+_LOOP_BYTES = 1024
 
 
 class BrokenStream(Exception):
@@ -56,8 +61,10 @@ class RequestSplitter:
         self._reader = hiredis.Reader()
         # How many bytes of an incomplete Redis request the reader has. If 0, the next byte begins a request.
         self._unfinished = 0
-        # The bytes after those: an incomplete line, or an incomplete header that must be checked first.
-        self._kept = b""
+        # The bytes after those: an incomplete line, a header that must be checked first, or a request for `_take_few`.
+        self._kept = bytearray()
+        # In the last case: the length at which the incomplete argument ends. Otherwise, 0.
+        self._needed = 0
 
     def split(self, data: bytes, requests: list[Request]) -> None:
         """
@@ -65,11 +72,47 @@ class RequestSplitter:
 
         :raises BrokenStream: the stream can't be parsed. `requests` has all requests before that point.
         """
-        if not self._kept and not self._unfinished and self._take_lone_array(data, requests):
-            return
-        if self._kept:
-            data = self._kept + data
-        position, step = 0, len(data)
+        if len(self._kept) + len(data) < self._needed:
+            self._kept += data
+        else:
+            if self._kept:
+                data, self._needed = b"".join((self._kept, data)), 0
+                self._kept.clear()
+            position = 0 if self._unfinished else self._take_few(data, requests)
+            if position == len(data):
+                return
+            self._kept += memoryview(data)[position if self._needed else self._take_any(data, position, requests) :]
+        if self._unfinished + len(self._kept) > self._max_request_bytes:
+            raise BrokenStream(f"Protocol error: request longer than {self._max_request_bytes} bytes")
+
+    def _take_few(self, data: bytes, requests: list[Request]) -> int:
+        """
+        Take the first Redis requests if they are valid and have 1 to 9 arguments. Return the number of bytes.
+
+        This doesn't look at the bytes of an argument. If it has to wait for the rest of one, it sets `_needed`.
+        """
+        start, size, allowed_from = 0, len(data), -_LOOP_BYTES
+        while allowed_from <= start < size - 1 and data[start] == _STAR and 0 < (count := data[start + 1] - 0x30) < 10:
+            arguments, at = [], start + 2
+            for _ in range(count):
+                header = _ARGUMENT(data, at)
+                if header is None:
+                    return start
+                first = header.end()
+                at = first + int(header[1])
+                if at + 2 > size:
+                    self._needed = at + 2 - start
+                    return start
+                arguments.append(data[first:at])
+            if data[at : at + 2] != b"\r\n":
+                break
+            requests.append(arguments)
+            start, allowed_from = at + 2, allowed_from + _LOOP_BYTES
+        return start
+
+    def _take_any(self, data: bytes, position: int, requests: list[Request]) -> int:
+        """Take all from `position` on. Return where the bytes begin that must wait for more."""
+        step = len(data)
         while position < len(data):
             if not self._unfinished and data.startswith(b"*-", position):
                 taken, step = _skip_negative(data, position), _STEP_BYTES
@@ -81,30 +124,7 @@ class RequestSplitter:
             if not taken:
                 break
             position += taken
-        self._kept = data[position:]
-        if self._unfinished + len(self._kept) > self._max_request_bytes:
-            raise BrokenStream(f"Protocol error: request longer than {self._max_request_bytes} bytes")
-
-    def _take_lone_array(self, data: bytes, requests: list[Request]) -> bool:
-        """
-        Take `data` if it is exactly one Redis request. That is the usual case for a client without a pipeline.
-
-        Return False if it may be anything else. Then nothing was taken.
-        """
-        # There is only one header, with one digit. So hiredis allocates no long list.
-        if data[:1] != b"*" or data[2:4] != b"\r\n" or b"\n*" in data or b">" in data or _OTHER_STRING.search(data):
-            return False
-        reader = self._reader
-        try:
-            reader.feed(data)
-            value: Any = reader.gets()
-            if value and not reader.has_data() and _is_request(value):
-                requests.append(value)
-                return True
-        except (hiredis.HiredisError, TypeError, ValueError):
-            pass
-        self._reader = hiredis.Reader()
-        return False
+        return position
 
     def _take_lines(self, data: bytes, start: int, requests: list[Request]) -> int:
         """Take complete lines, up to one that starts with `*`. Return the number of bytes."""
