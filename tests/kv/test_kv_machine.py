@@ -15,6 +15,7 @@ from zope.interface.verify import verifyObject
 from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.kv.store.calls import finish
+from txraft.kv.store.capacity import OUT_OF_MEMORY
 from txraft.kv.store.entries import (
     GET_PREFIX,
     Op,
@@ -24,8 +25,10 @@ from txraft.kv.store.entries import (
     pack_fields,
     pack_increment,
     pack_keyed,
+    pack_limit,
     pack_scan,
     pack_set,
+    pack_set_expiring,
     pack_set_with,
 )
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
@@ -486,3 +489,21 @@ def test_the_machine_never_raises(data: bytes) -> None:
     for first in (*range(12), Op.SET_EXPIRING):
         apply_one(machine, bytes([first]) + data)
         machine.query(bytes([first]) + data)
+
+
+def test_the_short_path_for_sets_does_what_the_usual_one_does() -> None:
+    """A subscriber switches the short path off."""
+    commands = [pack_fields(Op.CALL, [b"sadd", b"set", b"member"]), pack_set(b"set", b"v"), pack_limit(9000)]
+    for key in (b"", b"k", b"k" * 255, b"k" * 256):
+        commands += [pack_set_expiring(key, b"old", 1000), pack_fields(Op.WATCH, [key])]
+        for value in (b"v", b"", b"v" * 5000, b"v" * 3000):
+            command = pack_set(key, value)
+            commands += [command, command[: 4 + len(key)], command[:1], b""]
+    outcomes = []
+    for notify in (None, lambda event, key: None):
+        machine = KeyValueMachine()
+        machine.notify = notify
+        results = machine.apply(1, [machine.upgrade, *commands], 0)
+        outcomes.append((results, machine.used_bytes, machine.snapshot()))
+    assert outcomes[0] == outcomes[1]
+    assert {True, CORRUPT, OUT_OF_MEMORY} <= set(outcomes[0][0])

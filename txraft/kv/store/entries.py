@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum, IntFlag
-from itertools import chain
 from struct import Struct
 
 from txraft.kv.store.values import MAX_INTEGER
 
+_NOTHING = Struct("")
+_FLAGS = Struct("B")
 _LENGTH = Struct(">I")
 _INCREMENT = Struct(">q")
 _SCAN = Struct(">QI")
@@ -81,8 +82,9 @@ class CorruptCommand(ValueError):
 
 def pack_fields(op: int, fields: Sequence[bytes]) -> bytes:
     """Return a command or query of any number of fields."""
-    lengths = map(_LENGTH.pack, map(len, fields))
-    return bytes([op]) + b"".join(chain.from_iterable(zip(lengths, fields, strict=True)))
+    parts = [bytes([op])] * (2 * len(fields) + 1)
+    parts[1::2], parts[2::2] = map(_LENGTH.pack, map(len, fields)), fields
+    return b"".join(parts)
 
 
 def unpack_fields(command: bytes) -> list[bytes]:
@@ -101,9 +103,9 @@ def unpack_fields(command: bytes) -> list[bytes]:
     return fields
 
 
-def pack_keyed(op: Op, key: bytes, rest: bytes) -> bytes:
-    """Return a command of one key and a rest."""
-    return _HEAD.pack(op, len(key)) + key + rest
+def pack_keyed(op: Op, key: bytes, rest: bytes, value: bytes = b"") -> bytes:
+    """Return a command of one key and a rest. The rest goes on with `value`, which is copied only once."""
+    return _HEAD.pack(op, len(key)) + key + rest + value
 
 
 MAX_OVERHEAD_BYTES = 9
@@ -117,41 +119,42 @@ def pack_set(key: bytes, value: bytes) -> bytes:
 
 def unpack_keyed(command: bytes) -> tuple[bytes, bytes]:
     """Return (key, rest)."""
-    if len(command) < 5:
-        raise CorruptCommand("too short")
-    stop = 5 + _LENGTH.unpack_from(command, 1)[0]
-    if stop > len(command):
-        raise CorruptCommand("the key is longer than the command")
-    return command[5:stop], command[stop:]
+    key, _, rest = _unpack_with(_NOTHING, command)
+    return key, rest
+
+
+def _unpack_with(numbers: Struct, command: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
+    """Return the key, the numbers with which the rest begins, and what follows them."""
+    stop = 5 + int.from_bytes(command[1:5])
+    if stop + numbers.size > len(command):
+        raise CorruptCommand("too short for its key and numbers")
+    return command[5:stop], numbers.unpack_from(command, stop), command[stop + numbers.size :]
 
 
 def pack_set_with(key: bytes, value: bytes, flags: SetFlag) -> bytes:
     """Return a SET command with options."""
-    return pack_keyed(Op.SET_WITH, key, bytes([flags]) + value)
+    return pack_keyed(Op.SET_WITH, key, bytes([flags]), value)
 
 
 def pack_set_expiring(key: bytes, value: bytes, expires_ms: int) -> bytes:
     """Return a SET command for a key that expires after this time, which must be at least 1."""
-    return pack_keyed(Op.SET_EXPIRING, key, _INDEX.pack(expires_ms) + value)
+    return pack_keyed(Op.SET_EXPIRING, key, _INDEX.pack(expires_ms), value)
 
 
 def unpack_set_expiring(command: bytes) -> tuple[bytes, bytes, int]:
     """Return (key, value, time in ms)."""
-    key, rest = unpack_keyed(command)
-    if len(rest) < _INDEX.size:
-        raise CorruptCommand("the time is missing")
-    [expires_ms] = _INDEX.unpack_from(rest)
+    key, [expires_ms], value = _unpack_with(_INDEX, command)
     if not 0 < expires_ms <= MAX_INTEGER:
         raise CorruptCommand("the time is out of range")
-    return key, rest[_INDEX.size :], expires_ms
+    return key, value, expires_ms
 
 
 def unpack_set_with(command: bytes) -> tuple[bytes, bytes, SetFlag]:
     """Return (key, value, flags)."""
-    key, rest = unpack_keyed(command)
-    if not rest or rest[0] > 7:
-        raise CorruptCommand("flags missing or unknown")
-    return key, rest[1:], SetFlag(rest[0])
+    key, [flags], value = _unpack_with(_FLAGS, command)
+    if flags > 7:
+        raise CorruptCommand("unknown flags")
+    return key, value, SetFlag(flags)
 
 
 def pack_increment(key: bytes, amount: int) -> bytes:
@@ -161,10 +164,10 @@ def pack_increment(key: bytes, amount: int) -> bytes:
 
 def unpack_increment(command: bytes) -> tuple[bytes, int]:
     """Return (key, amount)."""
-    key, rest = unpack_keyed(command)
-    if len(rest) != _INCREMENT.size:
+    key, [amount], rest = _unpack_with(_INCREMENT, command)
+    if rest:
         raise CorruptCommand("an increment has 8 bytes")
-    return key, _INCREMENT.unpack(rest)[0]
+    return key, amount
 
 
 def pack_append(key: bytes, addition: bytes, max_value_bytes: int) -> bytes:
@@ -173,15 +176,13 @@ def pack_append(key: bytes, addition: bytes, max_value_bytes: int) -> bytes:
 
     It contains the limit, so that all servers decide the same, even if their configurations differ.
     """
-    return pack_keyed(Op.APPEND, key, _LENGTH.pack(max_value_bytes) + addition)
+    return pack_keyed(Op.APPEND, key, _LENGTH.pack(max_value_bytes), addition)
 
 
 def unpack_append(command: bytes) -> tuple[bytes, bytes, int]:
     """Return (key, addition, longest value allowed)."""
-    key, rest = unpack_keyed(command)
-    if len(rest) < _LENGTH.size:
-        raise CorruptCommand("the limit is missing")
-    return key, rest[_LENGTH.size :], _LENGTH.unpack_from(rest)[0]
+    key, [max_value_bytes], addition = _unpack_with(_LENGTH, command)
+    return key, addition, max_value_bytes
 
 
 def pack_limit(max_bytes: int) -> bytes:

@@ -25,7 +25,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
-from struct import Struct
 from types import GeneratorType
 from typing import Any
 
@@ -91,7 +90,6 @@ CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run 
 
 
 _LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: max(Op)}
-_LENGTH = Struct(">I")
 
 
 def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
@@ -118,8 +116,9 @@ _CALLS: dict[bytes, Call] = {
 
 
 _SHORT_BYTES = 4096
-_ABSENT = bytes(bytearray(b"absent"))
-"""Stands for a missing value, and is told from the same text by its identity."""
+_SETS_FROM, _SETS_BELOW = bytes([Op.SET, 0, 0, 0]), bytes([Op.SET, 0, 0, 1])
+"""Between these are the SETs whose key has at most 255 bytes. To compare is quicker than to unpack."""
+_NO_LIMIT = 2**64
 
 _GROWING = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_MANY, Op.INCREMENT, Op.APPEND, Op.SET_EXPIRING))
 
@@ -225,10 +224,8 @@ class KeyValueMachine(Keyspace):
     def _use_version(self, version: int) -> None:
         """Carry out the commands of this version, and skip later ones, as servers that don't know them do."""
         self.version = version
-        # `apply` is using this dict.
-        self._appliers.clear()
         last = _LAST_OPS[version]
-        self._appliers.update((op, apply) for op, apply in self._COMMANDS.items() if op <= last or op == Op.UPGRADE)
+        self._appliers = {op: apply for op, apply in self._COMMANDS.items() if op <= last or op == Op.UPGRADE}
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -276,7 +273,7 @@ class KeyValueMachine(Keyspace):
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[object]:
         """See `IStateMachine`. Bytes that aren't a command give `CORRUPT`, so that they can't stop the cluster."""
-        return self.apply_until(first_index, commands, time_ms, lambda: False)
+        return self.apply_until(first_index, commands, time_ms, bool)
 
     def apply_until(
         self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
@@ -284,31 +281,15 @@ class KeyValueMachine(Keyspace):
         """See `ISlicedMachine`."""
         if self._has_looked:
             self._return_to_log(time_ms)
-        appliers, unpack_length = self._appliers, _LENGTH.unpack_from
         results: list[object] = []
         self._batch, self._is_in_entry = (first_index, results), True
-        for command in commands:
+        rest = iter(commands)
+        while (command := self._apply_sets(rest, results)) is not None:
             try:
                 if self.used_bytes > self.max_bytes > 0:
                     results.append(self._apply_when_full(command))
-                elif (
-                    5 <= (size := len(command)) <= _SHORT_BYTES
-                    and command[0] == 1
-                    and (stop := 5 + unpack_length(command, 1)[0]) <= size
-                    and type(old := self._state.get(key := command[5:stop], _ABSENT)) is bytes
-                    and self.notify is None
-                ):
-                    # Each server applies each SET, so this is `_set` without the calls and without the clock.
-                    self._state[key] = command[stop:]
-                    self.used_bytes += KEY_BYTES + size - 5 if old is _ABSENT else size - stop - len(old)
-                    if self._watched:
-                        self._watched.pop(key, None)
-                    if self._deadlines:
-                        self._deadlines.drop(key)
-                    results.append(True)
-                    continue
                 else:
-                    results.append(appliers[command[0]](self, command))
+                    results.append(self._appliers[command[0]](self, command))
             except WrongType:
                 results.append(WRONG_TYPE)
             except (CorruptCommand, LookupError):
@@ -319,6 +300,43 @@ class KeyValueMachine(Keyspace):
             self.free_slice()
         self.applied_index = first_index + len(results) - 1
         return results
+
+    def _apply_sets(self, commands: Iterator[bytes], results: list[object]) -> bytes | None:
+        """
+        Apply the next commands as long as they are short SETs of strings. Return the first other one, or None.
+
+        Each server applies each SET, so this is `_set` without the calls and without the clock.
+        """
+        if self.notify is not None:
+            return next(commands, None)
+        state, watched, deadlines = self._state, self._watched, self._deadlines
+        used, most = self.used_bytes, self.max_bytes or _NO_LIMIT
+        for command in commands:
+            size = len(command)
+            if not (_SETS_FROM <= command < _SETS_BELOW and 5 <= size <= _SHORT_BYTES and used <= most):
+                break
+            stop = 5 + command[4]
+            key = command[5:stop]
+            old = state.get(key)
+            if stop > size:
+                break
+            if type(old) is bytes:
+                used += size - stop - len(old)
+            elif old is None:
+                used += KEY_BYTES + size - 5
+            else:
+                break
+            state[key] = command[stop:]
+            if watched:
+                watched.pop(key, None)
+            if deadlines:
+                deadlines.drop(key)
+            results.append(True)
+        else:
+            self.used_bytes = used
+            return None
+        self.used_bytes = used
+        return command
 
     def _apply_when_full(self, command: bytes) -> object:
         """Apply an entry while the state is above its limit. For the commands of a script, see `carry_out`."""
