@@ -24,7 +24,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain
 from types import GeneratorType
 from typing import Any
 
@@ -66,7 +65,7 @@ from txraft.kv.store.entries import (
 )
 from txraft.kv.store.glob import glob_matcher
 from txraft.kv.store.scan import SLICE_KEYS, ScanOrder, checked_cursor
-from txraft.kv.store.snapshots import Restoring, chunks_of, parts_of_limit, parts_of_scripts, parts_of_times
+from txraft.kv.store.snapshots import Restoring, chunks_of, other_parts
 from txraft.kv.store.values import (
     KEY_BYTES,
     MAX_INTEGER,
@@ -623,8 +622,8 @@ class KeyValueMachine(Keyspace):
         return chunks
 
     def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
-        times = parts_of_times(attrs.evolve(self._clock), self._deadlines.pairs())
-        others = chain(times, parts_of_scripts(list(self.scripts.values())), parts_of_limit(self.max_bytes))
+        clock, sources = attrs.evolve(self._clock), list(self.scripts.values())
+        others = other_parts(clock, self._deadlines.pairs(), sources, self.max_bytes)
         return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:

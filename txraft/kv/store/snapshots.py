@@ -86,21 +86,14 @@ def _packed(kind: _Part, items: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
         yield pack_fields(kind, fields)
 
 
-def parts_of_times(clock: Clock, deadlines: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """Generate the parts that say when keys end. Version 1 has none."""
+def other_parts(clock: Clock, deadlines: list[tuple[int, bytes]], scripts: list[bytes], limit: int) -> Iterator[bytes]:
+    """Generate the parts without a key. Version 1 has none, and version 2 has no limit of the state."""
     if clock.began_elapsed_ms:
         yield pack_fields(_Part.CLOCK, [_CLOCK.pack(*attrs.astuple(clock))])
     yield from _packed(_Part.DEADLINES, ((_NUMBER.pack(end_ms) + key,) for end_ms, key in deadlines))
-
-
-def parts_of_scripts(scripts: Iterable[bytes]) -> Iterator[bytes]:
-    """Generate the parts with these scripts. Version 1 has none."""
-    return _packed(_Part.SCRIPTS, zip(scripts))
-
-
-def parts_of_limit(max_bytes: int) -> list[bytes]:
-    """Return the part with the limit of the state, if there is one. Versions 1 and 2 have none."""
-    return [pack_fields(_Part.LIMIT, [_NUMBER.pack(max_bytes)])] if max_bytes else []
+    yield from _packed(_Part.SCRIPTS, zip(scripts))
+    if limit:
+        yield pack_fields(_Part.LIMIT, [_NUMBER.pack(limit)])
 
 
 def chunks_of(
