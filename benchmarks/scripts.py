@@ -16,9 +16,9 @@ from load import VALUE, closed_loop, set_request
 
 SCRIPT = b"return redis.call('set', KEYS[1], ARGV[1])"
 LOADS = {
-    "one in flight": (1, 1, 500),
-    "64 connections, one each": (64, 1, 4000),
-    "one connection, 256 in flight": (1, 256, 4000),
+    "one in flight": (1, 1, 200),
+    "64 connections, one each": (64, 1, 2000),
+    "one connection, 256 in flight": (1, 256, 2000),
 }
 """Connections, requests in flight on each, and requests in one turn."""
 

@@ -129,6 +129,13 @@ def test_a_script_leaves_nothing_for_its_next_run(line: str) -> None:
     check_same(script_of([line], 30))
 
 
+def test_a_change_of_a_library_never_reaches_the_next_script() -> None:
+    probe = script_of([lines(PLAIN)[3], "say(('x').added, math.pi, math.random(9), table.concat({('x'):rep(2)}))"], 1)
+    for line in lines(INTRUDING):
+        outcome(script_of([line], 1))
+        assert outcome(probe) == outcome(probe, is_new=True), line
+
+
 def test_the_samples_are_of_the_kinds_that_they_claim() -> None:
     for line in lines(PLAIN) + lines(HEAVY) + lines(INTRUDING):
         script = script_of([line], 1)
