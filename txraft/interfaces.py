@@ -110,6 +110,14 @@ class ITimedStateMachine(Interface):
         """
 
 
+class ITimeOfDayMachine(ITimedStateMachine):
+    """A machine with timers by the time of day, too. That time goes on while all servers are down."""
+
+    next_time_ms = Attribute(
+        "Like `next_timer_ms`, but the `time_ms` at which `advance` next has something to do; None: never."
+    )
+
+
 class IComparedMachine(Interface):
     """
     Provide this beside `IStateMachine`, and the servers compare their states while they run. See docs/replicas.md.

@@ -136,3 +136,19 @@ class Shop(Machine):
         self.mails.put(Mail(item))
         self.orders.append(item)
         return len(self.orders)
+
+
+class Leases2(Leases):
+    """The next version."""
+
+    version = 2
+    taken: int = 100
+
+    @command
+    def take(self, name: str, seconds: int) -> None:
+        self.taken += 1
+        super().take(name, seconds * self.version)
+
+    @command
+    def clear(self) -> None:
+        self.ends.clear()

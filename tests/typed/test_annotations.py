@@ -55,6 +55,51 @@ watch(Bank().balance, 5)
 next(watch(Bank().balance, "ann")).upper()
 """
 
+PARTS = """
+from datetime import timedelta
+from typing import Generic
+from txraft import RaftService, command, helper, query, serve
+from txraft.client import Remote, connect
+
+
+class Queue(Machine, Generic[R]):
+    @command
+    def put(self, payload: R, urgent: bool = False) -> int:
+        return 0
+
+    @query
+    def first(self) -> R | None:
+        return None
+
+    @helper
+    async def peek(self) -> R | None:
+        return await Remote.of(self).wait(lambda first: first is not None, self.first)
+
+
+class Shop(Machine):
+    mails: Queue[str] = Queue()
+
+
+async def use(client: AsyncClient[Shop], deferred_client: DeferredClient[Shop], service: RaftService) -> None:
+    Shop().elapsed += timedelta(1)
+    with connect(Shop, "") as shop:
+        assert_type(shop.mails.put("a"), int)
+        assert_type(next(watch(shop.mails.first)), str | None)
+        assert_type(await Remote.of(shop).call(shop.mails.put, "a"), int)
+    assert_type(await client.call(Bank.deposit, "ann", amount=1), int)
+    assert_type(await client.call(Shop.mails.put, "a", urgent=True), int)
+    assert_type(await deferred_client.call(Shop.mails.first), str | None)
+    assert_type(await anext(service.watch(Shop.mails.first)), str | None)
+    assert_type(serve(Shop).call_blocking(Shop.mails.put, "a"), int)
+    assert_type(await client.part(Shop.mails).peek(), str | None)
+    assert_type(service.part(Bank), Bank)
+    connect(Shop, "").mails.put(5)  # wrong
+    await client.call(Shop.mails.put, 5)  # wrong
+    await client.call(Shop.mails.put)  # wrong
+    await client.call(Bank.deposit, "ann", "many")  # wrong
+    await client.part(Shop.mails).peek(1)  # wrong
+"""
+
 
 def errors(path: pathlib.Path, text: str) -> list[int]:
     """The lines of `text` in which mypy finds errors, counted from 1."""
@@ -75,3 +120,5 @@ def test_mypy_accepts_right_calls_and_refuses_wrong_ones(tmp_path: pathlib.Path)
     pytest.importorskip("mypy")
     assert errors(tmp_path / "client.py", RIGHT) == []
     assert errors(tmp_path / "client.py", WRONG) == [2, 3, 4, 5, 6, 7, 8]
+    wrong = [number for number, line in enumerate(PARTS.splitlines(), 1) if line.endswith("# wrong")]
+    assert sorted({*errors(tmp_path / "client.py", PARTS)}) == wrong

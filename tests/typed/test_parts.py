@@ -13,11 +13,12 @@ from typing import Any, Generic, TypeVar
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.support.parts import Alarms, Full, Item, Leases, Mail, Queue, Shop
+from tests.support.parts import Alarms, Full, Item, Leases, Leases2, Mail, Queue, Shop
 from txraft import Machine, command, on_leader, query
 from txraft.config.plugins import id_of, plugin_of
 from txraft.core.levels import Level
 from txraft.errors import ConfigError, UpgradePending, UserRefused, WrongVersion
+from txraft.parts import Jobs, Locks
 from txraft.testing import pass_time
 from txraft.typed import versions
 from txraft.typed.calls import decode_outcome, encode_call
@@ -155,6 +156,23 @@ def test_two_base_classes_with_timers_work_as_before_and_get_a_warning() -> None
     apply(replica, Both.take, "a", 1)
     replica.advance(6, 0, 1000)
     assert (replica.machine.ends, replica.bug) == ({}, None)
+
+
+def test_txrafts_own_parts_are_refused_as_two_base_classes_and_without_a_type() -> None:
+    with pytest.raises(TypeError, match="the timer of Locks never fires in Both"):
+
+        class Both(Jobs[str], Locks):
+            pass
+
+    with pytest.raises(TypeError, match=r"Owner.locks has no type, so it isn't a part; write `locks: Locks = ...`"):
+        owner(values={"locks": Locks()})()
+
+
+def test_a_subclass_of_txrafts_part_has_its_type_argument_as_the_root() -> None:
+    class Mails(Jobs[Mail]):
+        pass
+
+    assert versions.schema_of(Mails) == versions.schema_of(Jobs[Mail]) != versions.schema_of(Jobs)
 
 
 def test_a_part_without_a_type_gets_a_warning() -> None:
@@ -374,9 +392,9 @@ class Waker(Machine):
 def test_a_time_of_day_is_due_by_the_entrys_time_of_day() -> None:
     replica = started(Waker)
     replica.advance(5, 4000, 100)
-    assert replica.next_timer_ms == 5101
+    assert (replica.next_timer_ms, replica.next_time_ms) == (3_600_000, 9001)
     replica.advance(6, 9000, 8000)
-    assert (replica.machine.woken, replica.next_timer_ms) == (0, 8001)
+    assert replica.machine.woken == 0
     replica.advance(7, 9001, 8001)
     assert replica.machine.woken == 1
 
@@ -457,20 +475,6 @@ def test_an_exception_of_the_leaders_command_is_logged() -> None:
 
 
 # -- versions
-
-
-class Leases2(Leases):
-    version = 2
-    taken: int = 100
-
-    @command
-    def take(self, name: str, seconds: int) -> None:
-        self.taken += 1
-        super().take(name, seconds * self.version)
-
-    @command
-    def clear(self) -> None:
-        self.ends.clear()
 
 
 def test_a_part_changes_at_one_entry_without_a_new_version_of_its_owner() -> None:

@@ -3,7 +3,7 @@ What a state machine does without a client: its timers, and the commands that it
 
 A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
 command when a timer is due, the leader appends an entry without a command.
-It also does so once a minute while a timer is set.
+It also does so once a minute while a timer by the elapsed time is set.
 """
 
 from __future__ import annotations
@@ -44,6 +44,11 @@ def _may_append_command(raft: Raft, leader: Leader) -> bool:
 
 def _needs_entry(raft: Raft, state: State) -> bool:
     log, last_ms, due_ms = raft.log, raft.log.last_elapsed_ms, state.next_timer_ms
+    if state.is_due_by_day(log.last_time_ms):
+        due_ms = last_ms
+    elif state.is_due_by_day(raft.time_ms):
+        # The machine is told the time of day only with a later elapsed time.
+        due_ms = last_ms + 1
     if due_ms is None:
         return False
     due_ms = min(due_ms, last_ms + MAX_SILENCE_MS)

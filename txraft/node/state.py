@@ -18,7 +18,14 @@ from twisted.internet.interfaces import IReactorTime
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
-from txraft.interfaces import IPreparedRestore, IProposingMachine, ISlicedMachine, IStateMachine, ITimedStateMachine
+from txraft.interfaces import (
+    IPreparedRestore,
+    IProposingMachine,
+    ISlicedMachine,
+    IStateMachine,
+    ITimedStateMachine,
+    ITimeOfDayMachine,
+)
 from txraft.node.pending import Proposals
 from txraft.node.replay_watch import ReplayWatch
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
@@ -57,11 +64,16 @@ class State:
         self._is_sliced = ISlicedMachine.providedBy(machine)
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
         self.proposing: Any = IProposingMachine(machine, None)
+        self._by_day: Any = ITimeOfDayMachine(machine, None)
 
     @property
     def next_timer_ms(self) -> int | None:
         """See `ITimedStateMachine`. None: the machine has no timer."""
         return None if self._timed is None else self._timed.next_timer_ms
+
+    def is_due_by_day(self, time_ms: int) -> bool:
+        """Return whether a timer of an `ITimeOfDayMachine` is due at this time of day."""
+        return self._by_day is not None and (due_ms := self._by_day.next_time_ms) is not None and due_ms <= time_ms
 
     def apply(self, run: EntryRun, is_late: Callable[[], bool] | None = None) -> Sequence[object]:
         """
@@ -97,8 +109,9 @@ class State:
         self.elapsed_ms = run.elapsed_ms
         try:
             # Time alone doesn't call for a check. Otherwise, the entries of one check would call for the next.
-            if not self._comparisons.is_stale and (due_ms := self.next_timer_ms) is not None:
-                self._comparisons.is_stale = due_ms <= run.elapsed_ms
+            if not self._comparisons.is_stale:
+                is_due = (due_ms := self.next_timer_ms) is not None and due_ms <= run.elapsed_ms
+                self._comparisons.is_stale = is_due or self.is_due_by_day(run.time_ms)
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
         except BaseException as error:
             where = f"in advance() at entry {run.first_index}"

@@ -9,7 +9,6 @@ import datetime
 import functools
 import hashlib
 import inspect
-import itertools
 import os.path
 import re
 import textwrap
@@ -20,7 +19,7 @@ from typing import Any
 
 from txraft.errors import ConfigError
 from txraft.typed.calls import is_command
-from txraft.typed.machine import Machine, attributes_of, untyped_parts, why_untyped
+from txraft.typed.machine import OWN_PARTS, Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.parts import layout_of
 
 ADVICE = {
@@ -93,22 +92,6 @@ def _doubts(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError
     found += [doubt for kind in classes if dataclasses.is_dataclass(kind) for doubt in _odd_fields(kind, helpers)]
     found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
     return [*found, *map(ConfigError, lost_timers(machine))]
-
-
-def lost_timers(machine: type[Machine]) -> Iterator[str]:
-    """Yield a message for each base class whose timer another base class hides, as in `class Both(Jobs, Locks)`."""
-    for name in ("wake", "wake_at"):
-        bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
-        for first, hidden in itertools.pairwise(bases):
-            # A class that overrides the method of its own base class, or that calls it, knows what it does.
-            used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
-            if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
-                yield (
-                    f"the timer of {hidden.__name__} never fires in {machine.__name__}, because "
-                    f"{first.__name__}.{name} hides it; make them parts instead of base classes, such as "
-                    f"`{hidden.__name__.lower()}: {hidden.__name__}`"
-                )
-                return
 
 
 def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
@@ -205,7 +188,8 @@ def code_of(machine: Any) -> str:
     Comments and docstrings don't count.
     """
     parts: dict[str, str] = {}
-    functions = _changing(machine)
+    # A release may tidy the code of its own parts. That is no reason to warn the user.
+    functions = [each for each in _changing(machine) if not each.__module__.startswith(OWN_PARTS)]
     while functions:
         function = functions.pop()
         if function.__qualname__ in parts:

@@ -8,6 +8,7 @@ import dataclasses
 import datetime as dt
 import functools
 import inspect
+import itertools
 import typing
 from collections.abc import Callable, Iterator
 from random import Random
@@ -31,6 +32,8 @@ OF_ENTRY = ("now", "elapsed", "random")
 """The attributes that depend on the entry. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+OWN_PARTS = "txraft.parts."
+"""How the names of the modules with txraft's own parts begin."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -85,6 +88,8 @@ class Machine:
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
+        for why in lost_timers(cls) if is_txrafts(cls) else ():
+            raise TypeError(why)
         name_parts(cls)
 
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
@@ -299,7 +304,23 @@ def part_types(machine: Any) -> dict[str, Any]:
 
 def is_txrafts(machine: type) -> bool:
     """Return whether txraft ships this class, or a base class of it other than `Machine`."""
-    return any(each.__module__.startswith("txraft.parts") for each in machine.__mro__)
+    return any(each.__module__.startswith(OWN_PARTS) for each in machine.__mro__)
+
+
+def lost_timers(machine: type[Machine]) -> Iterator[str]:
+    """Yield a message for each base class whose timer another base class hides, as in `class Both(Jobs, Locks)`."""
+    for name in ("wake", "wake_at"):
+        bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
+        for first, hidden in itertools.pairwise(bases):
+            # A class that overrides the method of its own base class, or that calls it, knows what it does.
+            used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
+            if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
+                yield (
+                    f"the timer of {hidden.__name__} never fires in {machine.__name__}, because "
+                    f"{first.__name__}.{name} hides it; make them parts instead of base classes, such as "
+                    f"`{hidden.__name__.lower()}: {hidden.__name__}`"
+                )
+                return
 
 
 def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:

@@ -25,7 +25,7 @@ from txraft.interfaces import (
     IRestoring,
     IStateMachine,
     IStreamedSnapshot,
-    ITimedStateMachine,
+    ITimeOfDayMachine,
 )
 from txraft.typed.calls import (
     Signature,
@@ -40,14 +40,13 @@ from txraft.typed.calls import (
     signature_of,
     unwrap,
 )
-from txraft.typed.determinism import lost_timers
 from txraft.typed.digest import METHOD, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
-from txraft.typed.machine import OF_ENTRY, Machine, make
+from txraft.typed.machine import OF_ENTRY, Machine, lost_timers, make
 from txraft.typed.narrowing import METHODS
 from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in
-from txraft.typed.timers import due_ms, waking_order
+from txraft.typed.timers import NEVER, Dues, dues_of, earliest, waking_order
 from txraft.typed.versions import (
     FROM_LEADER,
     PART,
@@ -85,7 +84,7 @@ _tags = Codec(_Tag)
 _heads = Codec(tuple[int, int, int, InForce | None])
 
 
-@implementer(IStateMachine, IComparedMachine, ITimedStateMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
+@implementer(IStateMachine, IComparedMachine, ITimeOfDayMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
 @implementer(IMachineWithParts, IProposingMachine)
 class TypedStateMachine:
     """
@@ -117,6 +116,7 @@ class TypedStateMachine:
         self._own = {path: schema_of(machine, path) for path in self._layout.parts}
         self._objects = parts_in(self.machine)
         self._image = _image_of(cast(Any, machine))
+        self._dues: tuple[object, Dues] = None, NEVER  # After the position for which they hold.
         # When the `on_leader` methods were last asked, and after which entry. When each command was last returned.
         self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
         self._proposed: dict[str, tuple[int, bytes]] = {}
@@ -240,16 +240,21 @@ class TypedStateMachine:
     @property
     def next_timer_ms(self) -> int | None:
         """See `ITimedStateMachine`."""
-        earliest = None
-        for part in self._waking:
-            due: int | None = self._attempt(part.wake_at, self._in_ms)
-            if due is not None and (earliest is None or due < earliest):
-                earliest = due
-        return earliest
+        return self._next_dues().elapsed_ms if self._waking else None
 
-    def _in_ms(self, due: Any) -> int | None:
-        _, time_ms, elapsed_ms = self.machine._position
-        return due_ms(due, time_ms if self._is_current else None, elapsed_ms)
+    @property
+    def next_time_ms(self) -> int | None:
+        """See `ITimeOfDayMachine`."""
+        return self._next_dues().time_ms if self._waking else None
+
+    def _next_dues(self) -> Dues:
+        # Each step that may change the state makes a new tuple.
+        if self._dues[0] is not self.machine._position:
+            self._dues = self.machine._position, earliest([*map(self._dues_of, self._waking)])
+        return self._dues[1]
+
+    def _dues_of(self, part: Machine) -> Dues:
+        return self._attempt(part.wake_at, dues_of, self._is_current) or NEVER
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`."""
@@ -257,22 +262,23 @@ class TypedStateMachine:
         self._forget_entry()
         has_woken = False
         for part in self._waking:
-            due = self._attempt(part.wake_at, self._in_ms)
-            if due is not None and due <= elapsed_ms:
+            if self._dues_of(part).have_come(elapsed_ms, time_ms):
                 if not has_woken:
                     # Not those of the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
                 self._attempt(part.wake)
 
-    def _attempt(self, method: Callable[[], Any], convert: Callable[[Any], Any] = lambda result: result) -> Any:
+    def _attempt(
+        self, method: Callable[[], Any], convert: Callable[..., Any] = lambda result: result, *more: Any
+    ) -> Any:
         """
         Call a method that no client waits for, and return its converted result.
 
         If that raises an exception, return None. The log has the exception once until the method works again, since
-        the leader calls `wake_at` at each tick.
+        `wake_at` is called after each entry.
         """
         try:
-            result = convert(method())
+            result = convert(method(), *more)
         except (MemoryError, RecursionError):
             raise
         except Exception as error:
@@ -300,7 +306,7 @@ class TypedStateMachine:
         # The method that has waited longest comes first, so a busy one doesn't keep the others from their turn.
         for name in sorted(self._proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
             proposer, target = self._proposers[name]
-            command: bytes | None = self._attempt(proposer, functools.partial(_leader_entry, target))
+            command: bytes | None = self._attempt(proposer, _leader_entry, target)
             last_ms, last = self._proposed.get(name, (0, b""))
             if command is not None and not (command == last and 0 <= elapsed_ms - last_ms < PROPOSAL_RETRY_MS):
                 self._proposed[name] = elapsed_ms, command
@@ -587,7 +593,7 @@ def _struct(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:
     return msgspec.defstruct(part.machine.__name__, [(name, exact(part.attributes[name])) for name in names])
 
 
-def _leader_entry(target: Callable[..., Any], arguments: object) -> bytes | None:
+def _leader_entry(arguments: object, target: Callable[..., Any]) -> bytes | None:
     """Return the entry for what an `on_leader` method has returned."""
     if arguments is None:
         return None

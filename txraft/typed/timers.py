@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import datetime as dt
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from txraft.typed.machine import EPOCH, Machine
 from txraft.typed.parts import LEADER, layout_of, parts_in
@@ -12,31 +13,51 @@ _MS = dt.timedelta(milliseconds=1)
 _MAX_ROUNDS = 10_000
 
 
-def due_ms(due: Any, time_ms: int | None, elapsed_ms: int) -> int | None:
+class Dues(NamedTuple):
+    """When something is due, in ms, by each of the two clocks. None: never."""
+
+    elapsed_ms: int | None = None
+    time_ms: int | None = None
+
+    def have_come(self, elapsed_ms: int, time_ms: int) -> bool:
+        """Return whether one of the clocks has reached its time."""
+        return (self.elapsed_ms is not None and self.elapsed_ms <= elapsed_ms) or (
+            self.time_ms is not None and self.time_ms <= time_ms
+        )
+
+
+NEVER = Dues()
+
+
+def dues_of(due: Any, is_current: bool = True) -> Dues:
     """
-    Return the elapsed time in ms, rounded up, for what `wake_at` has returned.
+    Return the times in what `wake_at` has returned, rounded up.
 
-    A time of day is as far from `elapsed_ms` as it is from `time_ms`. Each entry has both clocks, so the next entry
-    corrects this if the time of day jumps, as it does when all servers were down.
-
-    :param time_ms: the time of day of the last entry. None: only a timedelta counts, as in release 0.2.
+    :param is_current: False: only a timedelta counts, as in release 0.2.
     :raises TypeError: `due` is no time.
     """
     if due is None:
-        return None
+        return NEVER
     if isinstance(due, dt.timedelta):
-        return -(-due // _MS)
-    if time_ms is not None and isinstance(due, dt.datetime) and due.utcoffset() is not None:
-        return elapsed_ms - (EPOCH - due) // _MS - time_ms
-    if time_ms is not None and isinstance(due, tuple):
-        return min((each for one in due if (each := due_ms(one, time_ms, elapsed_ms)) is not None), default=None)
+        return Dues(-(-due // _MS))
+    if is_current and isinstance(due, dt.datetime) and due.utcoffset() is not None:
+        return Dues(None, -((EPOCH - due) // _MS))
+    if is_current and isinstance(due, tuple):
+        return earliest([*map(dues_of, due)])
     raise TypeError(
         f"wake_at returned {due!r}; return a timedelta, such as a value of self.elapsed, a datetime with a time zone, "
         "or None"
     )
 
 
-def waking_order(paths: Any) -> list[str]:
+def earliest(dues: Sequence[Dues]) -> Dues:
+    """Return the earliest time of each clock."""
+    if len(dues) == 1:
+        return dues[0]
+    return Dues(*(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True)))
+
+
+def waking_order(paths: Iterable[str]) -> list[str]:
     """Return paths in the order in which their timers fire: parts before their owners, and else by name."""
     return sorted(paths, key=lambda path: (-len(path.split(".")) if path else 0, path))
 
@@ -63,9 +84,7 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
 
 
 def _do_what_is_due(part: Machine) -> bool:
-    elapsed_ms = -(-part.elapsed // _MS)
-    due = due_ms(part.wake_at(), -((EPOCH - part.now) // _MS), elapsed_ms)
-    if due is not None and due <= elapsed_ms:
+    if dues_of(part.wake_at()).have_come(part.elapsed // _MS, (part.now - EPOCH) // _MS):
         part.wake()
         return True
     for name, target in layout_of(type(part)).parts[""].proposers.items():

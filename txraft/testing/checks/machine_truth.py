@@ -14,10 +14,12 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import (
     IComparedMachine,
     IPreparedRestore,
+    IProposingMachine,
     IRestoring,
     ISnapshotImage,
     IStateMachine,
     ITimedStateMachine,
+    ITimeOfDayMachine,
     IVersionedMachine,
     SnapshotWay,
 )
@@ -183,11 +185,12 @@ class Witness:
         if IPreparedRestore.providedBy(server.machine):
             alsoProvides(self, IPreparedRestore)
 
-    def __conform__(self, interface: object) -> object:
-        """Let the node ask the machine itself for its versions."""
+    def __conform__(self, interface: Any) -> object:
+        """Let the node ask the machine itself for what changes nothing, such as its versions."""
         if interface is IComparedMachine:
             return self if self._record.compares else None
-        return IVersionedMachine(self._machine, None) if interface is IVersionedMachine else None
+        is_passed_on = interface in (IProposingMachine, ITimeOfDayMachine, IVersionedMachine)
+        return interface(self._machine, None) if is_passed_on else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
         for index, command in enumerate(commands, first_index):

@@ -18,7 +18,14 @@ import attrs
 from zope.interface import alsoProvides, implementer
 
 from txraft.core.errors import InvariantBroken
-from txraft.interfaces import IComparedMachine, IProposingMachine, IStateMachine, ITimedStateMachine, IVersionedMachine
+from txraft.interfaces import (
+    IComparedMachine,
+    IProposingMachine,
+    IStateMachine,
+    ITimedStateMachine,
+    ITimeOfDayMachine,
+    IVersionedMachine,
+)
 from txraft.testing.checks.machine_truth import START, Position, decoded
 
 SHOWN_BYTES = 200
@@ -301,13 +308,10 @@ class Replica:
         if ITimedStateMachine.providedBy(self.machine):
             alsoProvides(self, ITimedStateMachine)
 
-    def __conform__(self, interface: object) -> object:
-        """Let the node ask the machine itself for its versions, its digest and its own commands."""
-        if interface is IComparedMachine:
-            return IComparedMachine(self.machine, None)
-        if interface is IProposingMachine:
-            return IProposingMachine(self.machine, None)
-        return IVersionedMachine(self.machine, None) if interface is IVersionedMachine else None
+    def __conform__(self, interface: Any) -> object:
+        """Let the node ask the machine itself for what changes nothing, such as its versions and its digest."""
+        is_passed_on = interface in (IComparedMachine, IProposingMachine, ITimeOfDayMachine, IVersionedMachine)
+        return interface(self.machine, None) if is_passed_on else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[Answered]:
         """:raises MachineBroken: the machine broke a rule, or differs from another replica."""

@@ -1,0 +1,166 @@
+"""A machine with parts in a simulated cluster: upgrades of a part, timers, and commands of the leader."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.support.parts import Alarms, Leases, Leases2, Mail, Queue, Shop
+from tests.support.simulated_clients import Network
+from txraft import Machine
+from txraft.client.driver import Driver, result_of
+from txraft.config.plugins import id_of
+from txraft.core.change import Change
+from txraft.errors import OutcomeUnknown, UpgradePending
+from txraft.testing import simulate
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
+
+
+class World:
+    """A cluster in which each server can have another class."""
+
+    def __init__(self, machine: Any, latest: Any = None, seed: int = 0, passive: int = 0) -> None:
+        self.classes: dict[str, Any] = {}
+        self.cluster = Cluster(
+            seed,
+            machine_of=lambda server_id: TypedStateMachine(self.classes.get(server_id, latest or machine)),
+            passive=passive,
+            snapshot_log_bytes=2000,
+        )
+        for server_id in self.cluster.ids:
+            self.install(server_id, machine)
+        self.network = Network(self.cluster, seed)
+        self.client: Driver = self.network.client(machine=latest or machine)
+
+    def install(self, server_id: str, machine: Any) -> None:
+        self.classes[server_id] = machine
+        self.cluster.servers[server_id].machine_id = id_of(TypedPlugin(machine))
+
+    def call(self, method: Any, *args: Any, **options: Any) -> Any:
+        outcomes: list[bytes | Exception] = []
+        self.client.call(method, args, {}, outcomes.append, **options)
+        assert self.cluster.run_until(lambda: bool(outcomes), 40)
+        return result_of(method, outcomes[0])
+
+    def replicas(self) -> list[Any]:
+        return [self.cluster.servers[server_id].machine for server_id in self.cluster.founders]
+
+
+class Old(Machine):
+    notes: Queue[int]
+    locks: Leases
+
+
+class NewPart(Machine):
+    notes: Queue[int]
+    locks: Leases2
+
+
+class MoreParts(Old):
+    version = 2
+    alarms: Alarms
+
+
+Old.__name__ = NewPart.__name__ = MoreParts.__name__ = "Hall"
+
+
+@pytest.mark.parametrize(
+    ("new", "method", "arguments", "versions"),
+    [
+        (NewPart, NewPart.locks.clear, (), {"notes": 1, "locks": 2}),
+        (MoreParts, MoreParts.alarms.set, ("tea", 1), {"notes": 1, "locks": 1, "alarms": 1, "alarms.rung": 1}),
+    ],
+)
+def test_servers_are_upgraded_one_by_one_while_clients_call(
+    new: Any, method: Any, arguments: Any, versions: Any
+) -> None:
+    world = World(Old, new)
+    cluster, sizes = world.cluster, []
+    cluster.start()
+
+    def work() -> None:
+        for number in range(15):
+            sizes.append(world.call(new.notes.put, number))
+            world.call(new.locks.take, f"lock {len(sizes)}", 1)
+
+    work()
+    for server_id in cluster.ids:
+        with pytest.raises(UpgradePending, match=rf"uses version 1 of Hall.* later version, upgrade .*{server_id}"):
+            world.call(method, *arguments)
+        world.network.crash(server_id)
+        work()
+        world.install(server_id, new)
+        cluster.start(server_id)
+        cluster.run(0.5)
+    work()
+    world.call(method, *arguments)
+    cluster.run(3)
+    assert sizes == list(range(1, len(sizes) + 1))
+    assert [replica.parts_in_force for replica in world.replicas()] == [versions] * 3
+    assert len({tuple(replica.snapshot()) for replica in world.replicas()}) == 1
+    assert world.replicas()[0].machine.locks.ends == {}
+    cluster.check_replay()
+
+
+def test_a_new_server_with_an_earlier_part_gets_no_vote() -> None:
+    world = World(NewPart, passive=1)
+    world.install("s4", Old)
+    world.cluster.start()
+    leader, errors = world.cluster.elect(), []
+    world.cluster.run(1)
+    leader.change_membership(Change(voters=("s4",))).addErrback(lambda failure: errors.append(str(failure.value)))
+    assert world.cluster.run_until(lambda: bool(errors), 30)
+    assert "it has version 1 of the part locks, but the cluster uses version 2" in errors[0]
+
+
+def test_a_time_of_day_that_was_missed_fires_after_a_restart_and_a_lease_does_not() -> None:
+    world = World(Shop)
+    cluster = world.cluster
+    cluster.start()
+    world.call(Shop.alarms.set, "soon", 1)
+    world.call(Shop.alarms.set, "later", 600)
+    world.call(Shop.locks.take, "a", 600)
+    cluster.run(0.8)
+    assert [len(replica.machine.alarms.due) for replica in world.replicas()] == [2] * 3
+    cluster.run(0.5)
+    assert [replica.machine.alarms.rung.size() for replica in world.replicas()] == [1] * 3
+    for server_id in cluster.ids:
+        world.network.crash(server_id)
+    cluster.run(3600)
+    cluster.start()
+    assert cluster.run_until(lambda: all(each.machine.alarms.rung.size() == 2 for each in world.replicas()), 5)
+    assert world.call(Shop.locks.is_held, "a")
+
+
+def test_a_machine_that_waits_for_a_time_of_day_writes_nothing() -> None:
+    world = World(Shop)
+    world.cluster.start()
+    world.call(Shop.mails.put, Mail("ann"))
+    world.call(Shop.alarms.set, "later", 600)
+    world.cluster.run(0.5)
+    raft = world.cluster.elect().raft
+    assert raft is not None
+    before = raft.log.last_index
+    world.cluster.run(3)
+    assert raft.log.last_index == before
+
+
+def test_a_call_can_have_a_shorter_timeout_than_its_client() -> None:
+    world = World(Shop)
+    world.cluster.start()
+    world.call(Shop.notes.put, "a", timeout_s=20)
+    for server_id in world.cluster.ids:
+        world.cluster.pause(server_id)
+    began = world.cluster.clock.now
+    with pytest.raises(OutcomeUnknown, match=r"no answer within 0\.5 s"):
+        world.call(Shop.notes.put, "b", timeout_s=0.5)
+    assert world.cluster.clock.now - began == pytest.approx(0.5)
+    assert not world.client._limits
+
+
+@pytest.mark.long
+def test_the_simulation_runs_a_machine_with_parts() -> None:
+    assert simulate("tests.support.parts:Shop", seeds=1).seeds == 1
