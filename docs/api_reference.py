@@ -2,58 +2,83 @@
 The `public` directive: documents the public names of a module, from its source.
 
     .. public:: txraft.errors
-    .. public:: txraft.interfaces IStateMachine IStateMachinePlugin
+    .. public:: txraft.node RaftNode Session
+       :without: RaftNode.arm_flush Session.__init__
 
-Sphinx's autodoc can't read zope interfaces, which are most of what a user of txraft implements. This reads the syntax
-tree instead, where an interface looks like any other class. A public name without a docstring is a warning, which
-fails `make docs`.
+These are warnings, which fail `make docs`: a public name without a docstring, and a class of txraft that a listed
+signature needs, but that isn't listed itself.
+
+This reads the syntax tree, where a zope interface looks like any other class. The libraries get interfaces wrong, and
+those are most of what users implement. repoze.sphinx.autointerface 1.1 loses their type annotations. sphinx-autoapi 3.9
+drops the first argument of each method, and the texts of attributes.
 """
 
 from __future__ import annotations
 
 import ast
 import contextlib
+import copy
+import fnmatch
+import functools
 import pathlib
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from docutils import nodes
 from docutils.parsers.rst import directives
 from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
 from sphinx.util import logging
 from sphinx.util.docutils import SphinxDirective
+from sphinx.util.nodes import make_refnode
 
 ROOT = pathlib.Path(__file__).parents[1]
-DATA_CLASSES = ("frozen", "define")
-"""Decorators of attrs: the arguments of such a class are its fields."""
+DATA_CLASSES = ("frozen", "define", "dataclass", "Struct", "NamedTuple")
+"""Decorators and bases: the arguments of such a class are its fields."""
 
 logger = logging.getLogger(__name__)
 
 Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef | ast.Assign | ast.AnnAssign
 
 
+LISTED: set[Definition] = set()
+NEEDED: dict[ast.ClassDef, str] = {}
+"""The classes of txraft in the listed signatures, each with a file that uses it."""
+
+
 class Public(SphinxDirective):
-    """`.. public:: MODULE [NAME ...]`: these names, or all public ones. With `:hide-module:`, without its docstring."""
+    """
+    `.. public:: MODULE [NAME ...]`: these names, or all public ones.
+
+    `:with-module:` also shows the module's docstring. `:without: CLASS.MEMBER ...` leaves out internal members;
+    a name may be a pattern, as in a shell.
+    """
 
     required_arguments = 1
     optional_arguments = 1
     final_argument_whitespace = True
-    option_spec = {"hide-module": directives.flag}
+    option_spec = {"with-module": directives.flag, "without": str.split}
 
     def run(self) -> list[nodes.Node]:
         module_name, *names = " ".join(self.arguments).split()
         path = find_module(module_name)
         self.env.note_dependency(str(path))
-        tree = ast.parse(path.read_text())
         lines = [f".. py:currentmodule:: {module_name}", ""]
-        if "hide-module" not in self.options:
-            lines += to_rst(docstring(tree, module_name, path))
-        for name in names or public_names(tree):
-            source, definition = find_definition(tree, name, path)
+        if "with-module" in self.options:
+            lines += to_rst(docstring(parsed(path), module_name, path))
+        for name in names or public_names(parsed(path)):
+            source, definition = find_definition(name, path)
             self.env.note_dependency(str(source))
-            lines += render(definition, name, source)
+            if definition not in LISTED:
+                LISTED.add(definition)
+                lines += render(definition, name, source, self.options.get("without", ()))
         return self.parse_text_to_nodes("\n".join(lines))
+
+
+@functools.cache
+def parsed(path: pathlib.Path) -> ast.Module:
+    return ast.parse(path.read_text())
 
 
 def find_module(name: str) -> pathlib.Path:
@@ -70,25 +95,49 @@ def public_names(tree: ast.Module) -> list[str]:
     return [name for name, node, text in definitions(tree) if not isinstance(node, ast.Assign | ast.AnnAssign) or text]
 
 
-def find_definition(tree: ast.Module, name: str, path: pathlib.Path) -> tuple[pathlib.Path, Definition]:
-    """Return the definition of `name` and its file, also if `tree` only imports it."""
-    for found, node, _ in definitions(tree):
-        if found == name:
+def find_definition(name: str, path: pathlib.Path) -> tuple[pathlib.Path, Definition]:
+    """Return the definition of `name` and its file, also if the module at `path` only imports it."""
+    for node in parsed(path).body:
+        if name_of(node) == name and not is_overload(node):
             return path, node
-    for node in tree.body:
-        is_ours = isinstance(node, ast.ImportFrom) and (node.module or "").startswith("txraft")
-        if is_ours and name in [alias.name for alias in node.names]:
-            path = find_module(node.module)
-            return find_definition(ast.parse(path.read_text()), name, path)
+    for node in ast.walk(parsed(path)):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("txraft"):
+            for alias in node.names:
+                if name == (alias.asname or alias.name):
+                    return find_definition(alias.name, find_module(node.module))
     raise ValueError(f"{path}: no definition of {name}")
+
+
+def is_overload(node: ast.stmt) -> bool:
+    return "overload" in map(ast.unparse, getattr(node, "decorator_list", ()))
+
+
+class Annotations(ast.NodeTransformer):
+    """Writes out the type aliases in an annotation of the module at `path`, and notes the classes that it needs."""
+
+    def __init__(self, path: pathlib.Path, inside: tuple[str, ...] = ()) -> None:
+        self._path, self._inside = path, inside
+
+    def of(self, annotation: ast.expr) -> ast.expr:
+        return self.visit(ast.parse(ast.unparse(annotation), mode="eval").body)
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        try:
+            source, found = find_definition(node.id, self._path)
+        except ValueError:  # Not ours.
+            return node
+        if isinstance(found, ast.ClassDef):
+            NEEDED[found] = f"{self._path}: {node.id} of {source.relative_to(ROOT)}"
+        elif found not in LISTED and isinstance(found.value, ast.Subscript | ast.BinOp) and node.id not in self._inside:
+            return Annotations(source, (*self._inside, node.id)).of(found.value)
+        return node
 
 
 def definitions(parent: ast.Module | ast.ClassDef) -> Iterator[tuple[str, Definition, str]]:
     """Yield name, node and docstring of each public definition; that of a variable is the string below it."""
     for node, below in zip(parent.body, [*parent.body[1:], None], strict=True):
         name = name_of(node)
-        is_overload = "overload" in map(ast.unparse, getattr(node, "decorator_list", ()))
-        if not name or name.startswith("_") or is_overload:
+        if not name or name.startswith("_") or is_overload(node):
             continue
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             yield name, node, ast.get_docstring(node) or ""
@@ -122,13 +171,13 @@ def docstring(node: ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunct
     return text or ""
 
 
-def render(node: Definition, name: str, path: pathlib.Path) -> list[str]:
+def render(node: Definition, name: str, path: pathlib.Path, without: Sequence[str]) -> list[str]:
     """Return the reStructuredText for a module's class, function or constant."""
     if isinstance(node, ast.ClassDef):
-        return render_class(node, path)
+        return render_class(node, path, without)
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        return describe("function", f"{name}{signature(node)}", docstring(node, name, path))
-    [text] = [text for found, found_node, text in definitions(ast.parse(path.read_text())) if found == name]
+        return describe("function", f"{name}{signature(node, path)}", docstring(node, name, path))
+    [text] = [text for found, found_node, text in definitions(parsed(path)) if found_node is node]
     return describe("data", name, text)
 
 
@@ -139,34 +188,35 @@ def inherited_names(node: ast.ClassDef, path: pathlib.Path) -> set[str]:
     names: set[str] = set()
     for parent in map(ast.unparse, parents):
         with contextlib.suppress(ValueError):  # Not ours, such as Exception.
-            _, found = find_definition(ast.parse(path.read_text()), parent, path)
+            _, found = find_definition(parent, path)
             names |= {name for name, _, text in definitions(found) if text}
     return names
 
 
-def render_class(node: ast.ClassDef, path: pathlib.Path) -> list[str]:
+def render_class(node: ast.ClassDef, path: pathlib.Path, without: Sequence[str]) -> list[str]:
+    def is_internal(member: str) -> bool:
+        return any(fnmatch.fnmatchcase(f"{node.name}.{member}", pattern) for pattern in without)
+
     inherited = inherited_names(node, path)
     texts = [docstring(node, node.name, path)]
     members: list[str] = []
     arguments = ""
-    if any(word in ast.unparse(decorator) for decorator in node.decorator_list for word in DATA_CLASSES):
-        fields = [ast.unparse(field) for field in node.body if isinstance(field, ast.AnnAssign)]
-        arguments = f"({', '.join(fields)})"
-    for member in node.body:
-        if isinstance(member, ast.FunctionDef) and member.name == "__init__":
-            arguments = signature(member, skip_self=True)
-            texts.append(ast.get_docstring(member) or "")
+    if not is_internal("__init__"):
+        arguments, text = constructor(node, path)
+        texts.append(text)
     for name, member, text in definitions(node):
-        if name in inherited and not text:
+        if (name in inherited and not text) or is_internal(name):
             continue
         if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
             full_name = f"{node.name}.{name}"
             decorators = [ast.unparse(decorator) for decorator in member.decorator_list]
             if "property" in decorators:
-                members += describe("property", name, docstring(member, full_name, path))
+                text = docstring(member, full_name, path)
+                members += describe("property", name, text, annotation=Annotations(path).of(member.returns))
             else:
                 skip_self = bool(member.args.args) and member.args.args[0].arg in ("self", "cls")
-                members += describe("method", name + signature(member, skip_self), docstring(member, full_name, path))
+                heading = name + signature(member, path, skip_self)
+                members += describe("method", heading, docstring(member, full_name, path))
         elif text:
             members += describe("attribute", name, text)
         elif isinstance(member, ast.Assign) and "Attribute(" in ast.unparse(member.value):
@@ -175,18 +225,47 @@ def render_class(node: ast.ClassDef, path: pathlib.Path) -> list[str]:
     return describe(kind, node.name + arguments, "\n\n".join(filter(None, texts)), members)
 
 
-def signature(node: ast.FunctionDef | ast.AsyncFunctionDef, skip_self: bool = False) -> str:
-    arguments = ast.unparse(node.args)
+def constructor(node: ast.ClassDef, path: pathlib.Path) -> tuple[str, str]:
+    """Return the arguments of a class, and the docstring that explains them."""
+    for member in node.body:
+        if isinstance(member, ast.FunctionDef) and member.name == "__init__":
+            return signature(member, path, skip_self=True), ast.get_docstring(member) or ""
+    heading = " ".join(map(ast.unparse, [*node.decorator_list, *node.bases]))
+    if not any(word in heading for word in DATA_CLASSES):
+        return "", ""
+    fields = [
+        f"{field.target.id}: {ast.unparse(Annotations(path).of(field.annotation))}" + default_of(field)
+        for field in node.body
+        if isinstance(field, ast.AnnAssign)
+    ]
+    return f"({', '.join(fields)})", ""
+
+
+def default_of(field: ast.AnnAssign) -> str:
+    if field.value is None:
+        return ""
+    return " = ..." if isinstance(field.value, ast.Call) else f" = {ast.unparse(field.value)}"
+
+
+def signature(node: ast.FunctionDef | ast.AsyncFunctionDef, path: pathlib.Path, skip_self: bool = False) -> str:
+    arguments = copy.deepcopy(node.args)
     if skip_self:
-        arguments = arguments.partition(", ")[2]
+        del (arguments.posonlyargs or arguments.args)[0]
+    for argument in ast.walk(arguments):
+        if isinstance(argument, ast.arg) and argument.annotation is not None:
+            argument.annotation = Annotations(path).of(argument.annotation)
     is_function = node.returns is not None and node.name != "__init__"
-    return f"({arguments})" + (f" -> {ast.unparse(node.returns)}" if is_function else "")
+    result = f" -> {ast.unparse(Annotations(path).of(node.returns))}" if is_function else ""
+    return f"({ast.unparse(arguments)}){result}"
 
 
-def describe(kind: str, heading: str, text: str, members: list[str] | None = None) -> list[str]:
+def describe(
+    kind: str, heading: str, text: str, members: list[str] | None = None, annotation: ast.expr | None = None
+) -> list[str]:
     """Return the directive that describes one name."""
-    content = [*to_rst(text), *(members or [])]
-    return [f".. py:{kind}:: {heading}", "", *(f"   {line}" if line else "" for line in content), ""]
+    options = [] if annotation is None else [f":type: {ast.unparse(annotation)}"]
+    content = [*options, "", *to_rst(text), *(members or [])]
+    return [f".. py:{kind}:: {heading}", *(f"   {line}" if line else "" for line in content), ""]
 
 
 def to_rst(text: str) -> list[str]:
@@ -213,6 +292,21 @@ def to_rst(text: str) -> list[str]:
     return lines
 
 
-def setup(app: Sphinx) -> dict[str, bool]:
+def require_listed(app: Sphinx, env: BuildEnvironment) -> None:
+    for where in sorted(where for definition, where in NEEDED.items() if definition not in LISTED):
+        logger.warning("%s is in a signature of the API reference. List it in docs/api.rst", where)
+
+
+def link_to_other_module(app: Sphinx, env: BuildEnvironment, node: nodes.Element, text: nodes.Node) -> object:
+    """Link a class in a signature to its entry, if only one module lists this name."""
+    objects = env.domains.python_domain.objects if node.get("refdomain") == "py" else {}
+    found = [entry for name, entry in objects.items() if name.endswith(f".{node['reftarget']}")]
+    if len(found) != 1 or found[0].objtype not in ("class", "exception"):
+        return None
+    return make_refnode(app.builder, node.get("refdoc", "docs/api"), found[0].docname, found[0].node_id, text)
+
+
+def setup(app: Sphinx) -> None:
     app.add_directive("public", Public)
-    return {"parallel_read_safe": True}
+    app.connect("env-check-consistency", require_listed)
+    app.connect("missing-reference", link_to_other_module)

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 from txraft.compat.moved import Finder
 
 if TYPE_CHECKING:
-    from txraft.server.embedding import RaftService, serve
+    from txraft.server.embedding import AsyncServer, RaftService, serve
     from txraft.typed.machine import Machine, before_sending, command, helper, on_leader, query
 
 __version__ = "0.3.0"
 __all__ = [
+    "AsyncServer",
     "Machine",
     "RaftService",
     "__version__",
@@ -24,6 +25,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "AsyncServer": "txraft.server.embedding",
     "Machine": "txraft.typed.machine",
     "RaftService": "txraft.server.embedding",
     "before_sending": "txraft.typed.machine",

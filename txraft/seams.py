@@ -9,10 +9,16 @@ from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
 from txraft.core.levels import Level, stated_level
-from txraft.core.log import EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Contact
 from txraft.core.messages import ClientMessage, HardState, Message
 from txraft.core.snapshot import SnapshotMeta
+
+__all__ = [
+    "CONNECTING", "REFUSED", "Addresses", "ClientMessage", "Contact", "EntryKind", "EntryRun", "HardState", "ILogStore",
+    "IPartialSnapshot", "ISnapshotArchive", "ISnapshotReader", "ISnapshotStore", "ISnapshotTransfer", "ISnapshotWriter",
+    "ITransport", "Identity", "Level", "Message", "Recovered", "Snapshot", "SnapshotMeta", "StorageStatus", "Timing",
+]  # fmt: skip
 
 
 @attrs.frozen

@@ -28,7 +28,10 @@ BESIDE_THE_REFERENCE = {
     "txraft": [],
     "txraft.client": [],
     "txraft.interfaces": [],
+    "txraft.seams": [],
     "txraft.errors": [],
+    "txraft.typed.machine": ["Machine", "command", "query"],
+    "txraft.server.embedding": ["serve", "AsyncServer", "RaftService"],
     "txraft.reference": ["render_reference"],
     "txraft.admin.asking": ["Asker", "Answered", "Saving", "problem_in"],
     "txraft.testing": [],
@@ -39,7 +42,9 @@ BESIDE_THE_REFERENCE = {
     "txraft.core.change": ["Change"],
     "txraft.admin.client": ["AdminClient", "Asker"],
 }
-"""Names that the manual uses, or that the arguments and results of the reference have. An empty list means all."""
+"""Names that the manual uses, or that an earlier reference has listed or needed. An empty list means all."""
+
+MOVED_BEFORE_A_RELEASE = {("txraft.interfaces", "ISnapshotArchive")}
 
 
 def surface() -> list[str]:
@@ -52,9 +57,11 @@ def surface() -> list[str]:
 
 def _python() -> Iterator[str]:
     reference = ROOT / "docs" / "api.rst"
-    listed = re.findall(r"^\.\. public:: (\S+)(.*)", reference.read_text() if reference.exists() else "", re.MULTILINE)
+    text = reference.read_text() if reference.exists() else ""
+    # Members that the reference leaves out with :without: count, too.
+    listed = re.findall(r"^\.\. public:: (\S+)(.*(?:\n +\w.*)*)", text, re.MULTILINE)
     earlier = "".join(path.read_text() for path in pathlib.Path(__file__).with_suffix("").glob("*.txt"))
-    promised = sorted(set(re.findall(r"^python (\S+):(\w+)", earlier, re.MULTILINE)))
+    promised = sorted(set(re.findall(r"^python (\S+):(\w+)", earlier, re.MULTILINE)) | MOVED_BEFORE_A_RELEASE)
     for path, names in [*((path, names.split()) for path, names in listed + promised), *BESIDE_THE_REFERENCE.items()]:
         if importlib.util.find_spec(path):
             module = importlib.import_module(path)

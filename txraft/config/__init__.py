@@ -8,5 +8,6 @@ The configuration file, raft.conf.
 - `report`: what `--check-config` and the log say about a valid configuration.
 - `reference`: writes the file that ships. `python -m txraft.config.reference > raft.conf`
 - `plugins`: finds the state machine that a file names.
+- `embedded`: the settings of a server inside of another program.
 - `disk`: makes the log store for a configuration.
 """

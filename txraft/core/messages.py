@@ -236,6 +236,7 @@ CLIENT_MESSAGES = (Propose, Proposed, ReadIndex, ReadIndexResponse, Report)
 Message = (
     PreVote | PreVoteResponse | RequestVote | RequestVoteResponse | AppendEntries | AppendEntriesResponse | TimeoutNow
 )
+"""Messages of Raft itself, which the core handles."""
 
 ANSWERS = (PreVoteResponse, RequestVoteResponse, AppendEntriesResponse)
 """Messages that a receiver counts towards a quorum."""

@@ -1,13 +1,27 @@
 """
 One server of a cluster, to embed in a program.
 
-`RaftNode` is the server. A `Session` makes it safe to repeat commands. `NodeSettings`, `NodeStatus` and `MemberStatus`
-are plain values.
+`RaftNode` is the server. A `Session` makes it safe to repeat commands. The other names are their arguments
+and results.
 """
 
+from txraft.core.change import Change
+from txraft.core.membership import Membership
+from txraft.node.comparison_status import ComparisonStatus
+from txraft.node.dry_run import ChangePlan, Constitution
+from txraft.node.forking import IForker
+from txraft.node.local_server import Phase
 from txraft.node.node import RaftNode
 from txraft.node.session import Session
 from txraft.node.settings import NodeSettings
-from txraft.node.status import MemberStatus, NodeStatus
+from txraft.node.snapshot_taking import TakingStatus
+from txraft.node.snapshot_transfer import TransferStatus
+from txraft.node.snapshots import SnapshotsStatus
+from txraft.node.status import CatchingUp, MemberStatus, NodeStatus
+from txraft.sessions.table import SessionCommand
 
-__all__ = ["MemberStatus", "NodeSettings", "NodeStatus", "RaftNode", "Session"]
+__all__ = [
+    "CatchingUp", "Change", "ChangePlan", "ComparisonStatus", "Constitution", "IForker", "MemberStatus", "Membership",
+    "NodeSettings", "NodeStatus", "Phase", "RaftNode", "Session", "SessionCommand", "SnapshotsStatus", "TakingStatus",
+    "TransferStatus",
+]  # fmt: skip

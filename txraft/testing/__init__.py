@@ -1,5 +1,6 @@
 """Test your own state machine, or txraft itself, in a cluster that runs in memory and on simulated time."""
 
+from txraft.testing.campaign import Totals
 from txraft.testing.checks.replicas import MachineBroken, StateDiverged
 from txraft.testing.running import replay, simulate
 from txraft.testing.workloads.recording import RecordingMachine
@@ -15,6 +16,7 @@ __all__ = [
     "NetworkFaults",
     "RecordingMachine",
     "StateDiverged",
+    "Totals",
     "pass_time",
     "replay",
     "simulate",

@@ -58,6 +58,7 @@ class Totals:
 
     @property
     def events_per_core_second(self) -> float:
+        """The speed of the simulation; 0 before the first run."""
         return self.events / self.cpu_s if self.cpu_s else 0.0
 
 
