@@ -51,7 +51,7 @@ from txraft.frontend.connection import UNREAD_S
 from txraft.frontend.logins import Logins
 from txraft.node import Session
 from txraft.node.meters import Meters
-from txraft.sessions.table import SessionCommand, SessionTable
+from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
 from txraft.typed import port
 from txraft.typed.port import HELLO_S, listen
 
@@ -61,7 +61,7 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
-    propose = propose_many = propose_in_session = query = None
+    submit = propose = propose_many = propose_in_session = query = None
 
     def __init__(self) -> None:
         self.meters = Meters()
@@ -84,6 +84,12 @@ class Node:
 
     def read(self, request: bytes) -> Deferred[Any]:
         return self._ask(request)
+
+    def submit_read(self, request: object, waiter: Any) -> None:
+        self._ask(request).addCallbacks(waiter.callback, lambda failure: waiter.errback(failure.value))
+
+    def submit_in_session(self, entry: bytes, longest: int, waiter: Any) -> None:
+        self.submit_read(decode_entry(entry), waiter)
 
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask_together(requests)

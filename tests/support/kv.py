@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
-from txraft.errors import CommandTooLarge
+from txraft.errors import CommandTooLarge, Refusal
 from txraft.frontend import ConnectionFactory, ConnectionLimits, Host
 from txraft.frontend.logins import Logins
 from txraft.kv.server.connection import Context
@@ -33,7 +33,7 @@ class LocalNode:
     Time stands still until `pass_time`. `time_ms` is the time of day.
     """
 
-    open_session = propose_in_session = propose_in_sessions = raft = None
+    submit_in_session = open_session = propose_in_session = propose_in_sessions = raft = None
 
     def __init__(self, machine: KeyValueMachine, is_immediate: bool = False, max_command_bytes: int = 1 << 20) -> None:
         self.machine = machine
@@ -71,6 +71,17 @@ class LocalNode:
 
     def read(self, request: bytes) -> Deferred[Any]:
         return self.read_many([request]).addCallback(lambda results: results[0])
+
+    def submit(self, command: bytes, waiter: Any) -> None:
+        self._tell(self.propose, command, waiter)
+
+    def submit_read(self, request: bytes, waiter: Any) -> None:
+        self._tell(self.read, request, waiter)
+
+    def _tell(self, ask: Callable[[bytes], Deferred[Any]], request: bytes, waiter: Any) -> None:
+        if isinstance(self.refusal, Refusal):
+            raise self.refusal
+        ask(request).addCallbacks(waiter.callback, lambda failure: waiter.errback(failure.value))
 
     def live_raft(self) -> None:
         return None

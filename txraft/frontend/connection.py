@@ -66,6 +66,7 @@ class Connection(Protocol, TimeoutMixin):
     :ivar user: `ANYBODY` while clients need no login. None: the client must log in, or this server is starting.
     :ivar is_connected: False as soon as either side has closed the connection.
     :ivar is_behind: the transport has as many replies as it wants to keep for the client.
+    :ivar is_reading: False while `regulate` has stopped reading from the client.
     :ivar unread_bytes: of the replies that came while the client was behind.
     :cvar how_to_log_in: the refusal for a client that must log in.
     :cvar may_pause: False: a client that reads nothing for a minute is disconnected, however little is unread.
@@ -94,7 +95,7 @@ class Connection(Protocol, TimeoutMixin):
         self.unread_bytes = 0
         self._idle_s = self.limits.idle_s
         self._is_accepted = False
-        self._is_reading = True
+        self.is_reading = True
         # The client has left `unread_bytes` of replies unread. It must read some before it sends more.
         self._is_full = False
         self._login: Deferred[User | None] | None = None
@@ -190,8 +191,8 @@ class Connection(Protocol, TimeoutMixin):
             and not self._is_full
             and not self.is_busy()
         )
-        if may_read is not self._is_reading:
-            self._is_reading = may_read
+        if may_read is not self.is_reading:
+            self.is_reading = may_read
             if may_read:
                 self.transport.resumeProducing()
             else:

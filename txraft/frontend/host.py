@@ -32,7 +32,8 @@ class Host(MultiService):
     thread.
 
     `propose`, `propose_many`, `read`, `read_many`, `open_session`, `propose_in_session`, `propose_in_sessions` and
-    `query` are those of `RaftNode`, so they cost no further call. They don't ask which user a client is.
+    `query` are those of `RaftNode`, so they cost no further call. So are `submit`, `submit_read` and
+    `submit_in_session`, which save a lone request its Deferred. None of them asks which user a client is.
 
     :param client_port: IP address and port for `listen` without arguments, and the host that clients should use.
     :ivar reactor: the server's reactor. Under asyncio, it isn't the installed one.
@@ -60,6 +61,9 @@ class Host(MultiService):
         self.open_session = node.open_session
         self.propose_in_session = node.propose_in_session
         self.propose_in_sessions = node.propose_in_sessions
+        self.submit = node.submit
+        self.submit_read = node.submit_read
+        self.submit_in_session = node.submit_in_session
         self.query: Callable[[bytes], object] = node.query
 
     def listen(

@@ -13,11 +13,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
 from txraft.client.wire import (
+    JOINABLE,
     MAX_OVERHEAD_BYTES,
     MAX_PENDING,
     MAX_PENDING_BYTES,
@@ -121,22 +123,29 @@ class ClientConnection(Connection):
         if not self.is_connected:
             return
         try:
-            commands: list[Command | Query] = []
-            queries: list[Command | Query] = []
-            for request in self._reader.feed(data):
-                if isinstance(request, Command):
-                    commands.append(request)
-                elif isinstance(request, Query):
-                    queries.append(request)
-                else:
-                    self._take(request)
-            is_limited = self.user is None or self.user.is_limited
-            for together in (commands, queries):
-                for group in self._groups(self._allowed(together) if is_limited else together):
-                    self._ask(group)
+            requests, user = self._reader.feed(data), self.user
+            if len(requests) == 1 and isinstance(lone := requests[0], JOINABLE) and user is not None and user.may_write:
+                self._ask_alone(lone)
+            else:
+                self._take_all(requests)
         except ProtocolError as error:
             self.drop(str(error))
         self.regulate()
+
+    def _take_all(self, requests: Sequence[Request]) -> None:
+        commands: list[Command | Query] = []
+        queries: list[Command | Query] = []
+        for request in requests:
+            if isinstance(request, Command):
+                commands.append(request)
+            elif isinstance(request, Query):
+                queries.append(request)
+            else:
+                self._take(request)
+        is_limited = self.user is None or self.user.is_limited
+        for together in (commands, queries):
+            for group in self._groups(self._allowed(together) if is_limited else together):
+                self._ask(group)
 
     def _take(self, request: Request) -> None:
         if isinstance(request, Hello):
@@ -155,7 +164,7 @@ class ClientConnection(Connection):
                     self._watches[request.id].cancel()
             case Open():
                 self.pending += 1
-                self.host.open_session().addBoth(self._answer, request.id).addErrback(self.abort)
+                self.host.open_session().addBoth(self.answer, request.id)
 
     # -- users
 
@@ -219,16 +228,24 @@ class ClientConnection(Connection):
         if isinstance(group[0], Query):
             outcome = self.host.read_many([query.body for query in group])
         else:
-            if UPGRADE in [command.body[:1] for command in group]:
-                raise ProtocolError("a client must not upgrade the state machine")
-            try:
-                entries = [SessionCommand.of(each.session, each.sequence, each.lowest, each.body) for each in group]
-            except ValueError as error:
-                raise ProtocolError(str(error)) from None
-            outcome = self.host.propose_in_sessions(entries)
+            outcome = self.host.propose_in_sessions(_entries(group))
         self.pending += len(group)
         self.pending_bytes += size
         outcome.addBoth(self._answer_all, [request.id for request in group], size).addErrback(self.abort)
+
+    def _ask_alone(self, request: Command | Query) -> None:
+        """Do what `_ask` does for a client that waits for each reply. This needs no list and no Deferred."""
+        size = len(request.body)
+        waiter = _Lone(self, request.id, size)
+        self.pending += 1
+        self.pending_bytes += size
+        try:
+            if isinstance(request, Query):
+                self.host.submit_read(request.body, waiter)
+            else:
+                self.host.submit_in_session(_entries((request,))[0].encode(), size, waiter)
+        except Refusal as refusal:
+            waiter.errback(refusal)
 
     def _begin_watch(self, watch: Watch) -> None:
         if watch.id in self._watches:
@@ -282,10 +299,15 @@ class ClientConnection(Connection):
             self.send(b"".join(map(encode, replies)))
         self.regulate()
 
-    def _answer(self, outcome: object, request_id: int) -> None:
+    def answer(self, outcome: object, request_id: int, size: int = 0) -> None:
+        """Send the reply to one request. `size` is that of its command or query."""
         self.pending -= 1
-        if self.is_connected:
-            self._send(self._reply(outcome, request_id))
+        self.pending_bytes -= size
+        try:
+            if self.is_connected:
+                self._send(self._reply(outcome, request_id))
+        except Exception:
+            self.abort(Failure())
 
     def _reply(self, outcome: object, request_id: int) -> Reply:
         if type(outcome) is bytes and len(outcome) <= MAX_RESULT_BYTES and outcome[:1] != b"?":
@@ -324,3 +346,26 @@ class ClientConnection(Connection):
     def _send(self, reply: Reply) -> None:
         self.send(encode(reply))
         self.regulate()
+
+
+class _Lone(msgspec.Struct):
+    """Waits for the outcome of one request."""
+
+    connection: ClientConnection
+    request_id: int
+    size: int
+
+    def callback(self, outcome: object) -> None:
+        self.connection.answer(outcome, self.request_id, self.size)
+
+    errback = callback
+
+
+def _entries(commands: Sequence[Command]) -> list[SessionCommand]:
+    """:raises ProtocolError: one of the commands must not get into the log."""
+    if UPGRADE in [command.body[:1] for command in commands]:
+        raise ProtocolError("a client must not upgrade the state machine")
+    try:
+        return [SessionCommand.of(each.session, each.sequence, each.lowest, each.body) for each in commands]
+    except ValueError as error:
+        raise ProtocolError(str(error)) from None

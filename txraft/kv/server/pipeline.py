@@ -5,6 +5,9 @@ Consecutive requests of one kind become a batch, with one Deferred: a proposal o
 queries. While a connection has pending writes, its next reads wait, and the other way round. So each request sees the
 effects of those before it.
 
+Most clients wait for each reply. Such a lone request goes to the node and back without a batch and without a Deferred.
+As soon as anything else happens on its connection, it gets a batch after all.
+
 No request may keep the reactor from sending heartbeats. So long replies are formatted in parts, as fast as the client
 reads them, and reads of collections stop while the client leaves too much unread. Searches such as KEYS run in
 slices. All clients share the time of each turn, see `Turn`.
@@ -41,6 +44,9 @@ MAX_SCRIPTS = 8
 
 SCRIPT_PREFIX = bytes([Query.SCRIPT])
 
+# An attribute of an Enum costs each request as much as a call.
+_WRITE, _READ, _FIRST_COSTLY = Kind.WRITE, Kind.READ, int(Query.CALL)
+
 
 class Pipeline:
     """
@@ -63,6 +69,11 @@ class Pipeline:
         self._waiting: deque[Batch] = deque()
         # The last waiting batch, which takes in more requests.
         self._open: Batch | None = None
+        # The only request, if it has no batch. `_adopted` is the batch that it has got while it was at the node.
+        self._lone: tuple[Kind, Formats, bytes] | None = None
+        self._lone_bytes = 0
+        self._is_lone_at_node = False
+        self._adopted: Batch | None = None
         self._kind_at_node = Kind.LOCAL
         self._batches_at_node = 0
         self._scripts_at_node = 0
@@ -76,7 +87,7 @@ class Pipeline:
     @property
     def is_empty(self) -> bool:
         """Whether all replies are sent."""
-        return not self._batches
+        return not self._batches and self._lone is None
 
     def clear(self) -> None:
         """Forget all requests, because the connection is lost."""
@@ -85,7 +96,7 @@ class Pipeline:
 
     # -- new requests
 
-    def add(self, kind: Kind, formats: Formats, item: object) -> None:
+    def add(self, kind: Kind, formats: Formats, item: Any) -> None:
         """Add a request for the node, or the result of a local command."""
         batch = self._open
         if (
@@ -94,11 +105,23 @@ class Pipeline:
             or batch.formats is not formats
             or len(batch.requests) >= batch.max_requests
         ):
-            batch = self._open = Batch(kind, formats)
-            self._batches.append(batch)
-            self._waiting.append(batch)
+            if self._lone is not None:
+                self._adopt_lone()
+                self.add(kind, formats, item)
+                return
+            if not self._batches and (kind is _WRITE or (kind is _READ and item[0] < _FIRST_COSTLY)):
+                self._lone, self._is_lone_at_node = (kind, formats, item), False
+                self._connection.pending += 1
+                return
+            batch = self._open_batch(kind, formats)
         batch.requests.append(item)
         self._connection.pending += 1
+
+    def _open_batch(self, kind: Kind, formats: Formats) -> Batch:
+        batch = self._open = Batch(kind, formats)
+        self._batches.append(batch)
+        self._waiting.append(batch)
+        return batch
 
     def reply(self, result: object) -> None:
         """Add the result of a command that this server has answered alone."""
@@ -112,6 +135,7 @@ class Pipeline:
 
     def count_script(self) -> None:
         """The last request is a script."""
+        self._adopt_lone()
         batch = self._waiting[-1]
         batch.scripts += 1
         if batch.scripts == MAX_SCRIPTS:
@@ -119,6 +143,17 @@ class Pipeline:
 
     def go_on(self, received_bytes: int = 0) -> None:
         """Execute the requests that were added, and send replies. `received_bytes` is their size on the wire."""
+        if self._lone is not None and not self._is_lone_at_node:
+            self._is_lone_at_node, self._lone_bytes = True, received_bytes
+            self._connection.pending_bytes += received_bytes
+            kind, _, request = self._lone
+            try:
+                (self._host.submit if kind is _WRITE else self._host.submit_read)(request, self)
+            except Refusal as refusal:
+                self.errback(refusal)
+            self._connection.regulate()
+            return
+        self._adopt_lone()
         batches = self._batches
         if batches and not batches[-1].is_answered:
             batches[-1].received_bytes += received_bytes
@@ -128,6 +163,50 @@ class Pipeline:
             self._connection.regulate()
         else:
             self.deliver()
+
+    # -- the lone request
+
+    def callback(self, result: object) -> None:
+        """Take the node's answer to the lone request."""
+        connection = self._connection
+        if self._lone is not None and connection.is_connected and not connection.is_behind:
+            # A result without a format needs a batch, which also deals with any error.
+            try:
+                reply = self._lone[1][type(result)](result)
+            except Exception:
+                pass
+            else:
+                self._lone = None
+                self._context.requests += 1
+                connection.pending -= 1
+                connection.pending_bytes -= self._lone_bytes
+                write_now(connection.transport, reply)
+                if not connection.is_reading:
+                    connection.regulate()
+                return
+        self._end_adopted([result])
+
+    def errback(self, error: Exception) -> None:
+        """The lone request has failed."""
+        self._end_adopted(Failure(error))
+
+    def _end_adopted(self, outcome: Sequence[object] | Failure) -> None:
+        self._adopt_lone()
+        batch, self._adopted = self._adopted, None
+        assert batch is not None
+        self._ended(outcome, batch)
+
+    def _adopt_lone(self) -> None:
+        """Give the lone request a batch, if there is such a request."""
+        if self._lone is None:
+            return
+        (kind, formats, request), self._lone = self._lone, None
+        batch = self._open_batch(kind, formats)
+        batch.requests.append(request)
+        if self._is_lone_at_node:
+            batch.received_bytes = self._lone_bytes
+            self._adopted, self._open = self._waiting.pop(), None
+            self._kind_at_node, self._batches_at_node = kind, 1
 
     # -- to the node and back
 
@@ -306,6 +385,7 @@ class Pipeline:
         if self._connection.unread_bytes >= self._max_unread_bytes:
             self._connection.too_slow()
             return
+        self._adopt_lone()
         batch = Batch(Kind.LOCAL, self._session.formats)
         batch.requests += messages
         batch.unread_bytes = sum(map(memory_of, messages))
@@ -319,6 +399,7 @@ class Pipeline:
         """Send the replies that are ready, in order, as long as the client reads them and this turn lasts."""
         if not self._connection.is_connected or self.is_waiting:
             return
+        self._adopt_lone()
         connection = self._connection
         replies, self._formatted = self._formatted, []
         size = sum(map(len, replies))
