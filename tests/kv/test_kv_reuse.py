@@ -29,7 +29,6 @@ for i = 1, 7 do local s = ('y'):rep(3000) end
 local t = {} for i = 1, 5 * N do t['k' .. i] = i end for _ = 1, 3 * N do t[next(t)] = nil end say((next(t)))
 local t = {a = 1} for _ = 1, 9 do next(t) end
 local t = {z = 1, y = 2, x = 3, [2.5] = 4} for key in pairs(t) do say(key) end say((next(t, (next(t)))))
-local t = {b = 1, a = 2} next(t) t[{}] = 3 for _, value in pairs(t) do say(value) end
 say(pcall(error, {err = 'mine'}), pcall(error, 'text', N), pcall(function() return missing end))
 say(pcall(function() global = 1 end)) KEYS[1], ARGV[3] = 'changed', 'added'
 say(table.concat({N, 2}, ','), math.max(N, math.pi), redis.sha1hex(ARGV[2]), ('x').added)
@@ -42,7 +41,9 @@ for i = 1, 30000 * N do end say(redis.call('incr', 'n'))
 for i = 1, 3 do local s = ('x'):rep(2e4):rep(8 * N) .. i redis.call('incr', 'n') end
 local function f(depth) deepest[1] = depth return 1 + f(depth + 1) end pcall(f, 1) say(deepest[1])
 local function f() deepest[1] = (deepest[1] or 0) + 1 pcall(f) end f() say(deepest[1])
+local t = {b = 1, a = 2} next(t) t[{}] = 3 for _, value in pairs(t) do say(value) end
 """
+"""Lines after which a used state is dropped."""
 
 INTRUDING = r"""
 string.added = N
@@ -79,6 +80,8 @@ def random_script(rng: random.Random) -> bytes:
     parts = rng.sample(lines(PLAIN), rng.randint(1, 5))
     if rng.random() < 0.2:
         parts.insert(rng.randint(0, len(parts)), rng.choice(lines(rng.choice([HEAVY, INTRUDING]))))
+    # After `next` on several tables, the price of the first table as a key depends on addresses. See docs/redis.md.
+    parts.sort(key=lambda part: "t[{}]" not in part)
     return script_of(parts, rng.randint(1, 40))
 
 
@@ -148,6 +151,15 @@ def test_a_script_is_stopped_at_the_same_write_whatever_work_is_left(work: int) 
     """In a transaction, reads may have spent most of the budget. The trial ends at any point of the loop."""
     script = b"for i = 1, 1e9 do redis.call('sadd', 's', i, -i) redis.call('spop', 's', 1) end"
     assert outcome(script, work=work) == outcome(script, work=work, is_new=True)
+
+
+def test_a_script_whose_price_depends_on_addresses_is_not_repeated() -> None:
+    """A second run could have other work left at the command, and the server would stop."""
+    script = b"for i = 1, 30 do next({unpack({1, 2, 3, 4, 5}, i % 5)}) end local t = {[{}] = 1} "
+    script = (
+        b"for _ = 1, ARGV[1] do end " + script + b"redis.call('incr', 'n') tonumber(('x'):rep(999):rep(999)) return 1"
+    )
+    assert [outcome(script, padding)[1] for padding in range(0, 1000, 5)] == [[1]] * 200
 
 
 def test_garbage_has_its_price_also_in_a_script_that_began_as_a_trial() -> None:

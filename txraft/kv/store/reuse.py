@@ -12,6 +12,7 @@ and some have just started. A used state could differ in three ways:
 
 So the run in a used state is a *trial*, which is the beginning of the run in a new state, or all of it. If the trial is
 stopped, the script runs again in a new state. There it gets the recorded results of the commands that it has executed.
+A trial is also stopped before it uses a table or function as a key, so that no address can matter in it.
 """
 
 from __future__ import annotations

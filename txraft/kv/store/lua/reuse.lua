@@ -18,14 +18,15 @@ local function setter(f, name)
 end
 
 local core = variable(run, "core")
-local objects = variable(core.next, "objects")
 local set_chunks, set_patterns = setter(run, "chunks"), setter(string.find, "patterns")
 local set_made_by_length, set_stores = setter(core.made, "made_by_length"), setter(core.key, "stores")
-local set_last_keys = setter(core.next, "last_keys")
 
 -- Where `check` would collect garbage, it now charges infinite work, and so stops the script.
 setter(core.check, "collect_at")(max_bytes)
 setter(core.check, "paid")(-math.huge)
+
+-- Once an object is a key, addresses may matter, so that a second run could differ from the first.
+setter(core.key, "add_object")(function() core.stop("work") end)
 
 -- In place of `loadstring`, the other files call this table. It looks the text up in C, so no instruction is added.
 local loadstring, compiled = loadstring, setmetatable({}, {__call = rawget})
@@ -47,16 +48,15 @@ end
 local retire_kb = collectgarbage("count") + retire_bytes / 1024
 
 -- Return false if the state can't be used again. Each script sets the other variables before it reads them. Only
--- `begun` in order.lua stays, which is a table that no later script has.
+-- `begun` and `last_keys` in order.lua stay. They name tables that no later script has.
 local function reset()
     set_chunks({})
     set_made_by_length({})
-    set_last_keys({})
     set_stores(0)
     -- A script pays for loading these.
     set_patterns(nil)
     rawset(core.globals, "cjson", nil)
-    return not objects[1] and collectgarbage("count") < retire_kb
+    return collectgarbage("count") < retire_kb
 end
 
 return prepare, reset
