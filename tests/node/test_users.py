@@ -274,7 +274,7 @@ def test_guessing_is_slow_whatever_the_number_of_connections_and_slows_down_nobo
     assert cluster.clock.seconds() == began
     assert cluster.run_until(lambda: len(results) == 11, 60)
     assert results.count(None) == 10
-    assert cluster.clock.seconds() - began >= 10 * WRONG_S
+    assert round(cluster.clock.seconds() - began, 6) >= 10 * WRONG_S
     assert logins._lanes == {}
 
 

@@ -154,6 +154,8 @@ class Log:
         self.last_index = base_index
         self.durable_index = base_index
         self.written_index = base_index
+        self.added_bytes = 0
+        """The size of all entries that were ever added, as `bytes_between` counts it."""
         self.chain = Chain()
         self._commands: list[bytes] = []
         self._spans: list[_Span] = []
@@ -268,6 +270,7 @@ class Log:
             self._span_firsts.append(first_index)
         self._commands.extend(commands)
         self.last_index += len(commands)
+        self.added_bytes += sum(map(len, commands)) + ENTRY_OVERHEAD_BYTES * len(commands)
 
     def extend(self, run: EntryRun) -> None:
         """Append a run that another server made. It must begin right after the last entry."""

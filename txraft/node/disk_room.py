@@ -35,7 +35,7 @@ class DiskRoom:
         return raft.is_disk_full and self._clock.seconds() >= self._retry_at
 
     def note(self, raft: Raft) -> None:
-        """Look for room now and then, and tell the core when there is some. Call this at every flush."""
+        """Look for room now and then, and tell the core when there is some."""
         problem: str = self._store.full
         if raft.is_disk_full and not problem:
             # Also if the core has heard of the refused write only after the writer had found room.

@@ -268,7 +268,7 @@ class Forwarder:
     What a node does for requests that need another server: its own requests, and those that it gets from others.
 
     :ivar outbox: the commands of this server's clients that another leader must append.
-    :ivar has_sent: whether messages wait for the next flush of the transport.
+    :ivar has_news: whether messages wait for the next flush of the transport, or reads can be answered.
     """
 
     def __init__(
@@ -276,13 +276,13 @@ class Forwarder:
     ) -> None:
         """:param reserve: see `RaftNode.reserve`."""
         settings = server.settings
-        self.has_sent = False
+        self.has_news = False
         self._retry_s = settings.heartbeat_rpc_timeout / 1000
         self.outbox = Outbox(lambda: rng.getrandbits(64), self._retry_s, settings.max_append_bytes)
         self._server, self._transport, self._clock = server, server.transport, server.clock
         self._proposals, self._reads, self._reserve, self._rng = proposals, reads, reserve, rng
         self._inbox = Inbox(0)
-        self._accepted: list[tuple[str, Propose, int]] = []
+        self.accepted: list[tuple[str, Propose, int]] = []
         """Sender and message of the commands that are gathered, and how many gathered commands come before them."""
         self._questions: dict[int, tuple[str, ReadIndex]] = {}
         """Sender and message of the questions for the read index, by read id. These ids are negative."""
@@ -296,7 +296,7 @@ class Forwarder:
         # A server that has restarted may be of an earlier version now.
         if self._transport.takes_requests(receiver):
             self._transport.send(receiver, message)
-            self.has_sent = True
+            self.has_news = True
 
     def _patience(self, raft: Raft) -> float:
         """Return the time to compare deadlines with. A server that stops doesn't wait for a new leader."""
@@ -337,7 +337,7 @@ class Forwarder:
     def set_aside(self, raft: Raft) -> None:
         """Put the gathered proposals into the outbox: this server doesn't lead, or not since they came."""
         if self._proposals.gathered_count:
-            self._accepted.clear()
+            self.accepted.clear()
             server = self._server
             refusal, deadline = partial(server.not_leader, raft), server.forward_deadline()
             self.outbox.add(self._proposals.take_for_leader(refusal, deadline, server.settings.max_append_bytes))
@@ -404,7 +404,7 @@ class Forwarder:
         batch, again = self.outbox.answered(sender, message, self._clock.seconds())
         for request in again:
             self._send(sender, request)
-        if self.outbox:
+        if self.outbox.size:
             self._server.arm_flush()
         if batch is None:
             return
@@ -443,7 +443,7 @@ class Forwarder:
         except Refusal as refusal:
             self._refuse(refusal, sender, message)
             return
-        self._accepted.append((sender, message, self._proposals.gathered_count))
+        self.accepted.append((sender, message, self._proposals.gathered_count))
         for number, (kind, commands) in enumerate(message.runs):
             appended = self._proposals.gather_many(commands, kind, forward=False)
             appended.addErrback(self._failed, sender, message, is_first=number == 0)
@@ -466,7 +466,7 @@ class Forwarder:
 
         This leaves before the entries do, so a server knows of its commands before it applies them.
         """
-        accepted, self._accepted = self._accepted, []
+        accepted, self.accepted = self.accepted, []
         for sender, message, offset in accepted:
             answer = Proposed(message.term, message.stream, message.id, first_index=first_index + offset)
             self._inbox.answer(sender, answer)
@@ -493,7 +493,7 @@ class Forwarder:
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
         if message.stream == self._read_stream:
             self._reads.confirm(message.id, message.index)
-            self._server.arm_flush()
+            self.has_news = True
 
     def _on_read_index(self, raft: Raft, sender: str, message: ReadIndex) -> None:
         if isinstance(raft.role, Leader) and sender in raft.role.progress:

@@ -124,6 +124,8 @@ class Belonging:
         self._waits_until = server.clock.seconds() + REDIAL_S
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
+        self._noted: Membership | None = None
+        """Once the whole id is stored, only another membership than this one can change the id."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
         server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
@@ -143,10 +145,14 @@ class Belonging:
     def note(self) -> None:
         """Tell the transport and the disk when the cluster's id has become known. Call this before each write."""
         raft = self._raft
+        if raft.memberships.current is self._noted:
+            return
         cluster_id = known_cluster_id(self._server.identity, raft, self._transport)
         if cluster_id != self._server.identity.cluster_id:
             self._server.identity = attrs.evolve(self._server.identity, cluster_id=cluster_id, wish="")
             self._transport.join(cluster_id)
+        if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
+            self._noted = raft.membership
         # Entry 1 comes first: if all servers had the id and none had the entry, no server could campaign.
         if cluster_id == self._stored_id or (self._is_writing_entry_1 and raft.log.durable_index == 0):
             return

@@ -46,9 +46,10 @@ def contacts_key(raft: Raft) -> tuple[object, ...]:
     """Return what `contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
     index, role = raft.memberships.current_index, raft.role
     progress_count = len(role.progress) if isinstance(role, Leader) else 0
+    named = named_servers(raft) if role.leader_id is None else ()
     is_committed = raft.commit_index >= index
     # A leader that has restarted may replace the entry at `index` by another membership.
-    return index, raft.membership, is_committed, raft.leader_id, role.name, progress_count, named_servers(raft)
+    return index, raft.memberships.current, is_committed, role.leader_id, role.name, progress_count, named
 
 
 def contacts(raft: Raft) -> tuple[Contact, ...]:

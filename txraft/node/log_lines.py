@@ -30,7 +30,7 @@ class LogLines:
             self.check_timing(raft)
             if isinstance(raft.role, Leader) and raft.role.reconfiguration.failure:
                 self._log.warn("the members stay as they were: {why}", why=raft.role.reconfiguration.failure)
-        role, leader = raft.role.name, (raft.term, raft.leader_id)
+        role, leader = raft.role.name, (raft.term, raft.role.leader_id)
         if leader != self._leader:
             self._leader, self._roles = leader, set()
         # A server that others refuse to elect campaigns several times a second.

@@ -46,7 +46,7 @@ class PendingChanges:
     def __init__(self, link_status: Callable[[str], str]) -> None:
         """:param link_status: see `ITransport.link_status`."""
         self._link_status = link_status
-        self._waiters: list[_Waiter] = []
+        self.waiters: list[_Waiter] = []
 
     def change(self, leader: Leader, change: Change) -> Deferred[Membership]:
         """
@@ -135,18 +135,16 @@ class PendingChanges:
         self, outcome: Callable[[Raft], Outcome], if_stopped: Callable[[str, Stopped], Exception]
     ) -> Deferred[Membership]:
         waiter = _Waiter(Deferred(), outcome, if_stopped)
-        self._waiters.append(waiter)
+        self.waiters.append(waiter)
         return waiter.deferred
 
     def note(self, raft: Raft) -> None:
         """Answer the requests that have an outcome now."""
-        if not self._waiters:
-            return
-        waiters, self._waiters = self._waiters, []
+        waiters, self.waiters = self.waiters, []
         for waiter in waiters:
             outcome = waiter.outcome(raft)
             if outcome is None:
-                self._waiters.append(waiter)
+                self.waiters.append(waiter)
             elif isinstance(outcome, Exception):
                 waiter.deferred.errback(outcome)
             else:
@@ -154,7 +152,7 @@ class PendingChanges:
 
     def end(self, why: str, stopped: Stopped) -> None:
         """Fail all requests, because this server stops. Another server may still complete a change that has begun."""
-        waiters, self._waiters = self._waiters, []
+        waiters, self.waiters = self.waiters, []
         for waiter in waiters:
             waiter.deferred.errback(waiter.if_stopped(why, stopped))
 

@@ -7,6 +7,10 @@ does all the work of a turn: it sends messages, begins the next disk write, appl
 Proposals and reads arm a flush for the end of the reactor's turn, so that one flush carries all of them. Messages,
 ticks and finished writes flush at once, because other servers wait for the answer. What arrives during a disk write
 becomes the next batch.
+
+A lone request needs several flushes on each server, so they must be cheap. Each flush notes the changes of the core.
+Beyond that, it only calls the parts that say that they have work. What can wait for a tick is a chore: deadlines,
+compaction and free space. The first flush after a tick, or after a change of the leader, does the chores.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from txraft.core.levels import Level
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
-from txraft.core.raft import Persist, Raft
+from txraft.core.raft import Persist, Raft, Ready
 from txraft.errors import (
     DiskFull,
     FatalError,
@@ -73,6 +77,9 @@ from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 
+LONE_ENTRIES = 4
+"""A leader with at most this many uncommitted entries has nothing better to do than to wait for its disk."""
+
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -104,6 +111,8 @@ class RaftNode(Service):
     # What the last flush saw, to notice changes.
     _role: object = None
     _term_and_leader: tuple[object, ...] = ()
+    _has_chores = True
+    _is_beginning_write = _is_written = False
 
     logins: Any = None
     on_failing: Callable[[FatalError], None] | None = None
@@ -135,8 +144,7 @@ class RaftNode(Service):
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
         self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
-        # Not `clock.seconds` itself, because the start replaces this method of a reactor.
-        self.meters = Meters(lambda: clock.seconds(), getattr(log_store, "sync_times", None))
+        self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
@@ -345,26 +353,28 @@ class RaftNode(Service):
 
     def _append_proposals(self, raft: Raft) -> None:
         """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
-        self.upgrades.propose(raft)
-        role, is_writing = raft.role, raft.write_age_ticks is not None
-        # A server that doesn't lead also looks at the deadlines of the commands that other servers have appended.
-        has_work = self._proposals.gathered_count if isinstance(role, Leader) else self._proposals
-        if not has_work and not self._forwarder.outbox:
+        role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
+        if not isinstance(role, Leader):
+            self._forwarder.set_aside(raft)
+            self._forwarder.send_proposals(raft)
             return
-        if isinstance(role, Leader) and (role.reconfiguration.transfer_to or self._slow_leader.holds_proposals):
+        if role.reconfiguration.transfer_to or self._slow_leader.planned:
             return
         if role is not self._reserved_by:
             self._forwarder.set_aside(raft)
-        if not isinstance(role, Leader) or self._forwarder.outbox:
+        if outbox.size:
             self._forwarder.send_proposals(raft)
-        if not isinstance(role, Leader) or self._forwarder.outbox or not self._proposals.gathered_count:
+        if outbox.size or not self._proposals.gathered_count:
             return
         if self._proposals.is_due(is_writing):
             first_index = raft.log.last_index + 1
             for kind, commands in self._proposals.take_gathered():
                 role.propose(commands, kind)
             self._proposals.appended(first_index, raft.term)
-            self._forwarder.appended(role, first_index)
+            if self._forwarder.accepted:
+                self._forwarder.appended(role, first_index)
+            if self._slow_leader.wants_probe:
+                self._slow_leader.begin_probe(role)
         elif not is_writing:
             self._server.arm_flush()
 
@@ -429,8 +439,6 @@ class RaftNode(Service):
     def _request_reads(self, raft: Raft) -> None:
         """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that one."""
         reads, role = self._reads, raft.role
-        if not reads:
-            return
         if not isinstance(role, Leader):
             reads.refuse_new(partial(self._server.not_leader, raft))
         is_new = reads.take_new(self._server.forward_deadline()) is not None
@@ -496,6 +504,7 @@ class RaftNode(Service):
         self._server.arm_flush()
         # Earlier proposals come first in the log. Update the time, or their leases would end up to one tick early.
         self._set_time(raft)
+        self.upgrades.propose(raft)
         self._append_proposals(raft)
 
     def take_snapshot(self) -> Deferred[Snapshot]:
@@ -556,6 +565,7 @@ class RaftNode(Service):
             The same holds for an exception of the transport, such as for a port that is in use.
         """
         use_monotonic_clock(self._clock)
+        self.meters.seconds = self._clock.seconds
         recovered = self._store.open()
         try:
             recovered = without_stored_wish(recovered)
@@ -694,7 +704,7 @@ class RaftNode(Service):
             self.fail_with(error)
         finally:
             # An armed flush comes at the end of this turn. It takes the gathered proposals along.
-            if (raft.has_news or self._forwarder.has_sent) and not self._server.is_flush_armed:
+            if (raft.has_news or self._forwarder.has_news) and not self._server.is_flush_armed:
                 self._flush(is_time_set=True)
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
@@ -705,6 +715,7 @@ class RaftNode(Service):
 
     def _met_peer(self) -> None:
         """A handshake with another server is complete."""
+        self._has_chores = True
         self._flush(self._links.introduce)
 
     def _tick(self) -> None:
@@ -712,12 +723,14 @@ class RaftNode(Service):
         if raft is None or self.belonging is None:
             return
         self._schedule_tick()
+        self._has_chores = True
         try:
             self.belonging.tick()
             self._set_time(raft)
             raft.tick()
             check_timer(raft, self._state)
             self.replicas.tick(raft)
+            self._slow_leader.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.
@@ -760,43 +773,77 @@ class RaftNode(Service):
             self._note_drained()
 
     def _carry_out(self, raft: Raft) -> None:
+        ready = self._advance(raft)
+        while ready.persist is not None and self._write(raft, ready.persist):
+            # A follower acknowledges these entries before it applies any.
+            raft.persisted()
+            ready = self._advance(raft)
+        if self._server.failure is not None:
+            return
+        if raft.is_restored and (raft.applied_index < self._apply_index or self._reads.confirmed):
+            self._apply_slice(raft)
+        if self.watches.waiting and raft.is_restored:
+            self.watches.note(raft.applied_index)
+        if self._slow_leader.has_work:
+            self._slow_leader.note(raft)
+        has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self.snapshots.look_at_bytes
+        if self._has_chores or has_snapshot_work or self._store.full:
+            self._has_chores = False
+            self._keep_space(raft, ready.snapshots)
+        if raft.has_news:
+            self._server.arm_flush()
+
+    def _advance(self, raft: Raft) -> Ready:
+        """Give the core the requests that are due, and send what it then has to say."""
         self._note_changes(raft)
-        self._append_proposals(raft)
-        self._request_reads(raft)
+        proposals, reads, forwarder = self._proposals, self._reads, self._forwarder
+        if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
+            self.upgrades.propose(raft)
+        if proposals.gathered_count or forwarder.outbox.size or (self._has_chores and proposals):
+            self._append_proposals(raft)
+        if reads.new or (self._has_chores and reads):
+            self._request_reads(raft)
         ready = raft.ready()
         for receiver, message in ready.messages:
             self._transport.send(receiver, message)
         for read_id in ready.dropped_reads:
-            self._forwarder.drop_read(read_id)
+            forwarder.drop_read(read_id)
         for read_id, index in ready.reads:
             if read_id > 0:
-                self._reads.confirm(read_id, index)
+                reads.confirm(read_id, index)
             else:
-                self._forwarder.confirm_read(read_id, index)
-        if ready.messages or self._forwarder.has_sent:
-            self._forwarder.has_sent = False
+                forwarder.confirm_read(read_id, index)
+        if ready.messages or forwarder.has_news:
+            forwarder.has_news = False
             self._transport.flush()
-        if ready.persist is not None:
-            self._write(ready.persist)
         self._apply_index = max(self._apply_index, ready.apply_index)
-        if raft.is_restored:
-            self._apply_slice(raft)
-            self.watches.note(raft.applied_index)
-        self._slow_leader.note(raft)
-        self._disk_room.note(raft)
-        self.snapshots.carry_out(raft, ready.snapshots)
-        raft.set_room(
-            for_commands=not (
-                self.snapshots.limit.is_reached or self._disk_room.problem or self._server.is_quarantined
-            ),
-            for_entries=not self.snapshots.limit.is_held,
-        )
-        if raft.has_news:
-            self._server.arm_flush()
+        return ready
 
-    def _write(self, persist: Persist) -> None:
+    def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
+        """Look after disk and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
+        self._disk_room.note(raft)
+        self.snapshots.carry_out(raft, lacking)
+        limit = self.snapshots.limit
+        is_refusing = limit.is_reached or self._disk_room.problem or self._server.is_quarantined
+        raft.set_room(for_commands=not is_refusing, for_entries=not limit.is_held)
+
+    def _write(self, raft: Raft, persist: Persist) -> bool:
+        """Begin a write. Return whether it is durable already. Otherwise, its end calls for another flush."""
+        self._is_beginning_write, self._is_written = True, False
         written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
-        written.addCallbacks(lambda _: self._flush(Raft.persisted), self._not_written)
+        written.addCallbacks(self._written, self._not_written)
+        is_busy = isinstance(raft.role, Leader) and raft.log.last_index - raft.commit_index > LONE_ENTRIES
+        can_answer = self._reads.confirmed or (raft.applied_index < self._apply_index and self._proposals)
+        if not is_busy and not can_answer:
+            self._store.wait()
+        self._is_beginning_write = False
+        return self._is_written
+
+    def _written(self, _: None) -> None:
+        if self._is_beginning_write:
+            self._is_written = True
+        else:
+            self._flush(Raft.persisted)
 
     def _not_written(self, failure: Failure) -> None:
         if failure.check(NoSpace) is None:
@@ -807,12 +854,15 @@ class RaftNode(Service):
 
     def _apply_slice(self, raft: Raft) -> None:
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
-        if not self._can_apply(raft):
+        if self.snapshots.taker.holds_state or self.replicas.holds_state:
             return
-        deadline = self._clock.seconds() + self.settings.apply_slice_ms / 1000
-        self.applier.apply_until(raft, self._apply_index, deadline)
-        self._reads.answer(raft.applied_index, self.query, lambda: self._clock.seconds() >= deadline)
-        if self._can_apply(raft):
+        seconds, reads = self._clock.seconds, self._reads
+        deadline = seconds() + self.settings.apply_slice_ms / 1000
+        if raft.applied_index < self._apply_index:
+            self.applier.apply_until(raft, self._apply_index, deadline)
+        if reads.confirmed:
+            reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
+        if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()
 
     def _applied(self, raft: Raft, run: EntryRun) -> None:
@@ -821,33 +871,28 @@ class RaftNode(Service):
         elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
 
-    def _can_apply(self, raft: Raft) -> bool:
-        """Whether there is an entry to apply, or a read to answer."""
-        if self.snapshots.taker.holds_state or self.replicas.holds_state:
-            return False
-        return raft.applied_index < self._apply_index or self._reads.can_answer(raft.applied_index)
-
     # -- what has changed since the last flush
 
     def _note_changes(self, raft: Raft) -> None:
-        self._note_leadership(raft)
-        self._changes.note(raft)
+        """Never skip this: the cluster's id must be stored before the next write, and links must follow the log."""
+        if raft.role is not self._role:
+            self._note_leadership(raft)
+        if self._changes.waiters:
+            self._changes.note(raft)
         # Before the peers: while this server catches up, an old membership is in force, which may know the other
         # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
         assert self.belonging is not None
         self.belonging.note()
         self._links.note()
-        if (raft.term, raft.leader_id) != self._term_and_leader:
-            self._term_and_leader = raft.term, raft.leader_id
+        if (raft.term, raft.role.leader_id) != self._term_and_leader:
+            self._term_and_leader, self._has_chores = (raft.term, raft.leader_id), True
             self._peer_disks.note_leader()
             self.meters.note_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
         self._log_lines.note(raft)
 
     def _note_leadership(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
-        before, self._role = self._role, raft.role
-        if before is raft.role:
-            return
+        before, self._role, self._has_chores = self._role, raft.role, True
         if isinstance(before, Leader):
             self._peer_disks.note_followers(before)
             # Entries up to here are applied soon, and answered then. The rest may wait for a disk that never answers.

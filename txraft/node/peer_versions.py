@@ -20,13 +20,19 @@ from txraft.node.local_server import LocalServer
 
 
 class Upgrades:
-    """The versions of txraft and of the state machine, on this server and on its peers."""
+    """
+    The versions of txraft and of the state machine, on this server and on its peers.
+
+    :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
+        doesn't hold while a new voter catches up.
+    """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
         self._server = server
         self._machine: Any = IVersionedMachine(machine, None)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
         self._transport = server.transport
+        self.is_settled = False
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
         self._version_proposer: Leader | None = None
@@ -73,7 +79,8 @@ class Upgrades:
 
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
-        if self._required < CURRENT or not raft.log.chain.last:
+        self.is_settled = self._required >= CURRENT and bool(raft.log.chain.last)
+        if not self.is_settled:
             self._raise_level(raft)
         leader = raft.role
         # A machine may have a length, and be false.
@@ -82,11 +89,13 @@ class Upgrades:
         if leader.reconfiguration.catching_up:
             leader.reconfiguration.keep_from_voting(self._unfit(leader))
         upgrade = self._machine.upgrade
+        self.is_settled &= upgrade is None
         if upgrade is not None and not self._may_change_version(leader):
             upgrade = None
         with_version = upgrade is not None
         if self._is_leveled and (with_version or self._machine.version_in_force):
             upgrade = self._machine.next_upgrade(CURRENT if self.all_know(CURRENT) else Level.V0_2, with_version)
+        self.is_settled &= upgrade is None
         if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
             return
         # Without a reservation, because it must not come after a client's command that has one.

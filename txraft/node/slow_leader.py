@@ -74,7 +74,14 @@ class _Transfer:
 
 
 class SlowLeader:
-    """Measures the speed of one server, and transfers its leadership if it is slow."""
+    """
+    Measures the speed of one server, and transfers its leadership if it is slow. It follows one entry a tick at most.
+
+    :ivar wants_probe: whether to call `begin_probe` when commands were appended.
+    :ivar has_work: whether to call `note` at the end of each flush.
+    :ivar planned: a transfer that waits for this disk. Proposals must wait, too: an entry that the disk lacks at the
+        transfer would end with `OutcomeUnknown`.
+    """
 
     _log = Logger()
 
@@ -83,23 +90,28 @@ class SlowLeader:
         self._clock = clock
         self._period_ends = 0.0
         self._leader: Leader | None = None
-        self._last_index = 0
+        self.wants_probe = self.has_work = False
         self._probe: _Probe | None = None
         self._writes = _Writes()
         self._slow_disk_periods = self._slow_machine_periods = 0
-        self._planned: _Transfer | None = None
+        self.planned: _Transfer | None = None
         self._last: _Transfer | None = None
 
-    @property
-    def holds_proposals(self) -> bool:
-        """Whether a transfer waits for this disk. An entry that it lacks then would end with `OutcomeUnknown`."""
-        return self._planned is not None
+    def tick(self, raft: Raft) -> None:
+        """Judge a period that is over. Call this after each tick."""
+        self.note(raft)
+        self.wants_probe = self._probe is None
+
+    def begin_probe(self, leader: Leader) -> None:
+        """Follow the last entry, which was just appended."""
+        self._probe = _Probe(leader.raft.log.last_index, self._clock.seconds())
+        self.wants_probe, self.has_work = False, True
 
     def note(self, raft: Raft) -> None:
-        """Measure, and act on the result. Call this at the end of each flush."""
+        """Measure, and act on the result."""
         now, leader = self._clock.seconds(), raft.role if isinstance(raft.role, Leader) else None
         if leader is not self._leader:
-            self._leader, self._probe, self._writes, self._planned = leader, None, _Writes(), None
+            self._leader, self._probe, self._writes, self.planned = leader, None, _Writes(), None
             self._slow_disk_periods = self._slow_machine_periods = 0
         if leader is not None:
             self._follow_probe(leader, now)
@@ -108,8 +120,9 @@ class SlowLeader:
             self._judge_machine(raft, now)
             if leader is not None and self._writes.count:
                 self._judge_disk(leader, now)
-        if leader is not None and self._planned is not None:
-            self._transfer_when_drained(leader, self._planned, now)
+        if leader is not None and self.planned is not None:
+            self._transfer_when_drained(leader, self.planned, now)
+        self.has_work = self._probe is not None or self.planned is not None
 
     def _follow_probe(self, leader: Leader, now: float) -> None:
         log, probe = leader.raft.log, self._probe
@@ -122,9 +135,6 @@ class SlowLeader:
             writes.own_s += now - probe.appended_at
             writes.quorum_s += (now if probe.committed_at is None else probe.committed_at) - probe.appended_at
             writes.quick = probe.quick or writes.quick
-        if self._probe is None and log.last_index > self._last_index:
-            self._probe = _Probe(log.last_index, now)
-        self._last_index = log.last_index
 
     def _judge_disk(self, leader: Leader, now: float) -> None:
         writes, self._writes = self._writes, _Writes()
@@ -136,7 +146,7 @@ class SlowLeader:
             able = [peer for apply_s, peer in _successors(leader) if peer in writes.quick and apply_s < own_s]
             if able:
                 why = f"its disk needs {_ms(own_s)} for a write that the others commit in {_ms(quorum_s)}"
-                self._planned = self._planned or _Transfer(able[0], why, now)
+                self.planned = self.planned or _Transfer(able[0], why, now)
 
     def _judge_machine(self, raft: Raft, now: float) -> None:
         count, busy_s = self._applier.take_measurements()
@@ -152,14 +162,14 @@ class SlowLeader:
         if self._slow_machine_periods >= SLOW_PERIODS:
             apply_s, peer = able[0]
             why = f"its state machine needs {_ms(own_s)} for a command, and that of {peer} {_ms(apply_s)}"
-            self._planned = self._planned or _Transfer(peer, why, now)
+            self.planned = self.planned or _Transfer(peer, why, now)
 
     def _transfer_when_drained(self, leader: Leader, transfer: _Transfer, now: float) -> None:
         raft = leader.raft
         is_drained = min(raft.log.durable_index, raft.commit_index) == raft.log.last_index
         if not is_drained and now < transfer.decided_at + MAX_DRAIN_S:
             return
-        self._planned, self._slow_disk_periods, self._slow_machine_periods = None, 0, 0
+        self.planned, self._slow_disk_periods, self._slow_machine_periods = None, 0, 0
         raft.has_news = True
         with suppress(ChangeRefused):
             leader.reconfiguration.transfer(transfer.successor)

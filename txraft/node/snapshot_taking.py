@@ -123,8 +123,7 @@ class SnapshotTaker:
         self._log_bytes = log_bytes
         if self._running is not None or self._is_stopped:
             return False
-        # The first conditions are cheap and mostly decide. This is called at every flush.
-        is_small = log_bytes < self._settings.snapshot_log_bytes or log_bytes < self._due_bytes()
+        is_small = log_bytes < self._settings.snapshot_log_bytes or log_bytes < self.due_bytes()
         if is_small and not is_missing:
             return False
         return not self.is_pausing(is_urgent=log_bytes >= self.limit_bytes())
@@ -137,9 +136,10 @@ class SnapshotTaker:
 
     def limit_bytes(self) -> int:
         """Return how large the log after the newest snapshot may become. At that size commands are refused."""
-        return max(self._settings.snapshot_log_limit * self._due_bytes(), self._repair_bytes)
+        return max(self._settings.snapshot_log_limit * self.due_bytes(), self._repair_bytes)
 
-    def _due_bytes(self) -> int:
+    def due_bytes(self) -> int:
+        """Return how large the log after the newest snapshot must be for the next one."""
         kept = self._store.kept()
         of_last = self._settings.snapshot_ratio * kept[0].size if kept else 0
         return max(self._settings.snapshot_log_bytes, of_last)

@@ -111,7 +111,7 @@ class SnapshotSender:
         if not wanted and not self._outgoing:
             return
         if leader is not None:
-            # `wanted` may be outdated: a write that ends at once flushes within this flush, and may change it.
+            # `wanted` may be outdated: a client's callback within this flush may have changed the membership.
             wanted = tuple(server_id for server_id in leader.snapshots.wanted() if server_id in wanted)
         for server_id, outgoing in list(self._outgoing.items()):
             if outgoing.leader is not leader:
@@ -124,6 +124,11 @@ class SnapshotSender:
         for server_id in wanted:
             if leader is not None and server_id not in self._outgoing:
                 self._begin(leader, server_id)
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether any snapshot is on its way."""
+        return bool(self._outgoing)
 
     def _not_wanted(self, outgoing: _Outgoing) -> None:
         progress = outgoing.leader.progress.get(outgoing.server_id)

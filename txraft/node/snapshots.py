@@ -96,6 +96,7 @@ class SnapshotKeeper:
     """
     The snapshots of one server.
 
+    :ivar look_at_bytes: from this `Log.added_bytes` on, `carry_out` has work in each flush. Until then, in each tick.
     :ivar is_rebuilding: returns whether this server waits for a snapshot that replaces its state.
     :ivar on_restored: called when a snapshot has become the state.
     """
@@ -121,6 +122,9 @@ class SnapshotKeeper:
         self.limit = LogLimit()
         self._applied = LogGrowth()
         self._restore_stall_s: float | None = None
+        self.look_at_bytes = 0
+        self._due_for: int | None = None
+        self._due_at_bytes = 0
         self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
@@ -138,7 +142,11 @@ class SnapshotKeeper:
         if raft is not None and not raft.is_restored:
             self.become(restore)
             raft.restored()
-            self._server.arm_flush()
+            self._wake()
+
+    def _wake(self) -> None:
+        self.look_at_bytes = 0
+        self._server.arm_flush()
 
     @property
     def has_news(self) -> bool:
@@ -156,7 +164,9 @@ class SnapshotKeeper:
         # A wrong state must not spread. It could become the majority's.
         self._sender.carry_out(leader, () if self._server.is_quarantined else wanted)
         kept = self._store.kept()
-        newest = kept[0] if kept else None
+        newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
+        is_busy = self._waiters or self._sender.is_sending
+        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index)
         if newest is not None:
             # What can be forgotten depends on these alone. `is_applied`: a received snapshot may be ahead of the
             # machine.
@@ -165,9 +175,17 @@ class SnapshotKeeper:
             if key != self._compacted:
                 self._compacted = key
                 self._compact(raft, newest)
-        self._take_if_due(raft, newest.meta.last_index if newest is not None else 0)
+        self._take_if_due(raft, newest_index)
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
+
+    def _due_at(self, log: Log, newest_index: int) -> int:
+        """Return the `Log.added_bytes` before which no snapshot is due and no limit is reached."""
+        if newest_index != self._due_for:
+            first_index = min(max(newest_index, log.base_index), log.last_index) + 1
+            left = self.taker.due_bytes() - log.bytes_between(first_index, log.last_index + 1)
+            self._due_for, self._due_at_bytes = newest_index, log.added_bytes + left
+        return self._due_at_bytes
 
     def _compact(self, raft: Raft, snapshot: Snapshot) -> None:
         before = raft.log.base_index
@@ -176,7 +194,7 @@ class SnapshotKeeper:
         if raft.log.base_index == before + raft.settings.max_dropped_entries:
             # There may be more to drop.
             self._compacted = ()
-            self._server.arm_flush()
+            self._wake()
 
     def stop(self) -> Deferred[None]:
         """Stop taking, sending and receiving. Fires with None when that is done. Never fails."""
@@ -202,7 +220,7 @@ class SnapshotKeeper:
         return maybeDeferred(self.taker.take).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
-        self._server.arm_flush()
+        self._wake()
         return snapshot
 
     def _describe(self) -> SnapshotMeta:
@@ -219,7 +237,7 @@ class SnapshotKeeper:
         return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
-        """Called at every flush, even if nothing was applied: a failed attempt becomes due again after some time."""
+        """Called even if nothing was applied: a failed attempt becomes due again after some time."""
         log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
         # Somebody has deleted the newest snapshot, or the disk has damaged it. The older one doesn't reach to our log.
         is_missing = newest_index < raft.log.base_index
@@ -263,7 +281,7 @@ class SnapshotKeeper:
         except Exception as error:
             self._server.fail_with(error)
             raise
-        self._server.arm_flush()
+        self._wake()
 
     def become(self, restore: Restore) -> None:
         """Replace the state by the one of a snapshot."""
@@ -319,6 +337,7 @@ class SnapshotKeeper:
         reached: Deferred[None] = Deferred()
         limit = self._clock.callLater(APPLIED_WITHIN_S, self._give_up, index)
         self._waiters.append(_Waiter(index, reached, limit))
+        self.look_at_bytes = 0
         return reached
 
     def _give_up(self, index: int) -> None:
@@ -412,7 +431,7 @@ class LogLimit:
 
     def note(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
         """
-        Measure the log. Call this at every flush.
+        Measure the log.
 
         :param newest_index: of the newest snapshot's last entry.
         """

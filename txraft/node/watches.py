@@ -50,14 +50,14 @@ class Watches:
         """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
         self._server, self._clock, self._query, self._read = server, server.clock, query, read
         # The query that was evaluated least recently comes first.
-        self._waiting: OrderedDict[Deferred[Any], _Watch] = OrderedDict()
+        self.waiting: OrderedDict[Deferred[Any], _Watch] = OrderedDict()
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
         self._confirmation: IDelayedCall | None = None
         self._is_confirming = False
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self.waiting)
 
     def wait(self, request: bytes, is_news: Callable[[object], bool]) -> Deferred[Any]:
         """
@@ -71,8 +71,8 @@ class Watches:
         """
         raft = self._server.live_raft()
         assert raft is not None
-        waiter: Deferred[Any] = Deferred(self._waiting.__delitem__)
-        self._waiting[waiter] = _Watch(request, is_news, raft.applied_index)
+        waiter: Deferred[Any] = Deferred(self.waiting.__delitem__)
+        self.waiting[waiter] = _Watch(request, is_news, raft.applied_index)
         if self._confirmation is None and not self._is_confirming:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
         return waiter
@@ -83,12 +83,12 @@ class Watches:
 
     def note(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
-        if self._waiting and self._evaluation is None and self._is_outdated(applied_index):
+        if self.waiting and self._evaluation is None and self._is_outdated(applied_index):
             delay_s = max(0.0, self._rest_until - self._clock.seconds())
             self._evaluation = self._clock.callLater(delay_s, self._evaluate)
 
     def _is_outdated(self, applied_index: int) -> bool:
-        return bool(self._waiting) and next(iter(self._waiting.values())).index < applied_index
+        return bool(self.waiting) and next(iter(self.waiting.values())).index < applied_index
 
     def _evaluate(self) -> None:
         """Evaluate queries for one slice."""
@@ -104,21 +104,21 @@ class Watches:
         self.note(raft.applied_index)
 
     def _evaluate_first(self, applied_index: int) -> None:
-        waiter, watch = next(iter(self._waiting.items()))
+        waiter, watch = next(iter(self.waiting.items()))
         answer = answer_of(self._query, watch.request)
         if isinstance(answer, Exception):
-            del self._waiting[waiter]
+            del self.waiting[waiter]
             waiter.errback(answer)
         elif watch.is_news(answer):
-            del self._waiting[waiter]
+            del self.waiting[waiter]
             waiter.callback(answer)
         else:
             watch.index = applied_index
-            self._waiting.move_to_end(waiter)
+            self.waiting.move_to_end(waiter)
 
     def _confirm(self) -> None:
         self._confirmation = None
-        if self._waiting:
+        if self.waiting:
             self._is_confirming = True
             self._read().addCallbacks(self._confirmed, self._not_confirmed)
 
@@ -137,5 +137,5 @@ class Watches:
             if call is not None:
                 call.cancel()
         self._evaluation = self._confirmation = None
-        while self._waiting:
-            self._waiting.popitem()[0].errback(error)
+        while self.waiting:
+            self.waiting.popitem()[0].errback(error)
