@@ -50,7 +50,7 @@ class PluginTests(SynchronousTestCase):
 
     def test_an_error_for_an_unknown_name_lists_the_installed_ones(self) -> None:
         self.install("acme_listed", "acme")
-        advice = "use acme or kv or module:Class for your own class"
+        advice = "use acme or coordinator or kv or module:Class for your own class"
         self.assertEqual(self.problem("acne"), f"state_machine=acne is not installed; {advice}")
 
     def test_an_error_for_two_plugins_with_one_name_shows_both_files(self) -> None:
@@ -66,7 +66,7 @@ class PluginTests(SynchronousTestCase):
 
     def test_installed_plugins_are_sorted_by_name(self) -> None:
         self.install("acme_sorted", "zebra")
-        self.assertEqual([plugin.name for plugin in installed_state_machines()], ["kv", "zebra"])
+        self.assertEqual([plugin.name for plugin in installed_state_machines()], ["coordinator", "kv", "zebra"])
 
     def test_module_and_attribute_need_no_plugin_file(self) -> None:
         found = find_state_machine("twisted.plugins.txraft_machines:kv")

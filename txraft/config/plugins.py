@@ -9,15 +9,38 @@ import typing
 from collections.abc import Mapping
 from importlib import import_module
 from operator import attrgetter
+from typing import Any
 
+import attrs
 import twisted.plugins
 from twisted.plugin import getPlugins
+from zope.interface import implementer
 
 from txraft.config.keys import KEYS
 from txraft.config.values import Key
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
-from txraft.interfaces import IStateMachinePlugin, ITextPlugin
+from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin
+
+
+@implementer(IStateMachinePlugin)
+@attrs.frozen
+class NamedMachine:
+    """Gives a name to the typed machine `module:Class`. Only a server that runs it imports it."""
+
+    name: str
+    description: str
+    reference: str
+
+    def load(self) -> IStateMachinePlugin:
+        """Return the plugin of the class."""
+        return _import_state_machine(self.reference)
+
+    def build(self, options: dict[str, str]) -> IStateMachine:
+        return self.load().build(options)
+
+    def service(self, node: Any, machine: IStateMachine, options: dict[str, str]) -> Any:
+        return self.load().service(node, machine, options)
 
 
 def installed_state_machines() -> list[IStateMachinePlugin]:
@@ -42,6 +65,8 @@ def find_state_machine(wanted: str) -> IStateMachinePlugin:
         return _import_state_machine(wanted)
     installed = installed_state_machines()
     matching = [plugin for plugin in installed if plugin.name == wanted]
+    # A user's plugin may have had the name before txraft took it.
+    matching = [plugin for plugin in matching if not isinstance(plugin, NamedMachine)] or matching
     if len(matching) > 1:
         origins = " and ".join(_origin(plugin) for plugin in matching)
         raise ConfigError(f"state_machine={wanted} is the name of {len(matching)} plugins; keep one of {origins}")
@@ -49,7 +74,7 @@ def find_state_machine(wanted: str) -> IStateMachinePlugin:
         _explain_plugin_files(wanted)
         names = [*sorted({plugin.name for plugin in installed}), "module:Class for your own class"]
         raise ConfigError(f"state_machine={wanted} is not installed; use {' or '.join(names)}")
-    return matching[0]
+    return matching[0].load() if isinstance(matching[0], NamedMachine) else matching[0]
 
 
 def plugin_of(machine: object, name: str) -> IStateMachinePlugin:

@@ -64,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="kv",
         metavar="NAME",
         help="what the servers replicate, as state_machine= in raft.conf, such as bank:Bank for the class Bank in the "
-        "bank.py of this directory (default: kv, the key-value store)",
+        "bank.py of this directory (default: kv, the key-value store); or coordinator, for locks and jobs",
     )
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of servers, 1 to 99 (default: 3)")
     parser.add_argument(
@@ -155,9 +155,14 @@ def how_to_connect(
 
 def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> str:
     """Return a text that shows how to call a typed machine."""
-    module, _, name = machine.partition(":")
-    # The first command, or the first query if there is no command.
-    example = max(methods_of(plugin.machine), key=is_command).__name__
+    if machine == "coordinator":
+        module, name, example = "txraft.parts", "Coordinator", "jobs.put"
+        then = "Or run a command under a lock, also in this directory: raftctl lock NAME -- COMMAND"
+    else:
+        module, _, name = machine.partition(":")
+        # The first command, or the first query if there is no command.
+        example = max(methods_of(plugin.machine), key=is_command).__name__
+        then = f"After a change of {name}, stop the servers with Ctrl-C, raise its `version`, and start them again."
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers[:3])
     more = f", tls_dir={tls_dir!r}" if tls_dir is not None else ""
     return (
@@ -166,7 +171,7 @@ def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tl
         f"    from txraft.client import connect\n\n"
         f'    with connect({name}, "{addresses}"{more}) as machine:\n'
         f"        print(machine.{example}(...))\n\n"
-        f"After a change of {name}, stop the servers with Ctrl-C, raise its `version`, and start them again."
+        f"{then}"
     )
 
 

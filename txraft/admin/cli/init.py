@@ -38,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--dir", default=".", help="where to write (default: the current directory)")
     for option, key, metavar, what in (
-        ("--machine", "state_machine", "NAME", "what the servers replicate, such as bank:Bank"),
+        ("--machine", "state_machine", "NAME", "what the servers replicate, such as coordinator or bank:Bank"),
         ("--data-dir", "data_dir", "DIR", "where each server keeps its data"),
         ("--cluster-name", "cluster_name", "NAME", "name of the cluster"),
     ):
@@ -160,7 +160,7 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
     if options.state_machine == "kv":
         lines += ["# Where Redis clients connect.", f"kv_interface={bind_ip}", f"kv_port={kv_port + place}"]
         lines += [f"kv_address={format_address(host, kv_port + place)}", ""] if bind_ip != host else [""]
-    elif ":" in options.state_machine:
+    elif ":" in options.state_machine or options.state_machine == "coordinator":
         lines += ["# Where clients connect.", f"client_port={client_port - place}", ""]
     lines += [
         "# This server's certificate. Clients and operators need one, too: see `raftctl certs`.",
@@ -178,7 +178,7 @@ def _common_lines(options: argparse.Namespace, place: int = 0) -> str:
     return (
         f"{metrics}"
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"
-        "\n# What the cluster replicates: kv, the key-value store, or module:Class.\n"
+        "\n# What the cluster replicates: kv, the key-value store; coordinator, for locks and jobs; or module:Class.\n"
         f"state_machine={options.state_machine}\n"
         f"\n# Give each of your clusters a name of its own.\ncluster_name={options.cluster_name}\n"
     )
