@@ -45,8 +45,8 @@ RULES = {
     "kv.store": "errors interfaces sessions.users",
     "config": "core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
-    "admin": "__version__ compat config core errors interfaces kv.options monitoring net node seams sessions storage "
-    "testing typed util",
+    "admin": "__version__ compat config core errors interfaces kv.options monitoring net node parts seams sessions "
+    "storage testing typed util",
     "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
     "typed util",
     "server.tap": "__version__ config errors server storage.writer",

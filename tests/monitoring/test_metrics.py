@@ -6,14 +6,18 @@ import pathlib
 import re
 import shutil
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.http import Admin
 from tests.support.watched import Watched
+from txraft.admin.coordination import Coordination
 from txraft.admin.http.service import AdminSite, MetricsResource
 from txraft.monitoring.metrics import Metrics
+from txraft.parts import Coordinator
+from txraft.typed.state_machine import TypedStateMachine
 from txraft.util.histogram import Histogram
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -41,7 +45,9 @@ def all_metrics():
     # The simulator's store doesn't time its syncs.
     cluster.node(cluster.leader_id).meters.syncs = Histogram()
     cluster.node(cluster.leader_id).machine.metrics = lambda: {"accounts": 2, "transfers_total": 5}
-    return Metrics(cluster.operations[cluster.leader_id].health, lambda: 2e9).render().decode()
+    metrics = Metrics(cluster.operations[cluster.leader_id].health, lambda: 2e9)
+    metrics.registry.register(Coordination(SimpleNamespace(machine=TypedStateMachine(Coordinator))))
+    return metrics.render().decode()
 
 
 def test_each_request_is_counted_once_by_its_outcome():

@@ -11,6 +11,7 @@ import json
 import typing
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
+from urllib.parse import urlencode
 
 import attrs
 import treq
@@ -82,6 +83,9 @@ Error codes after which a request is repeated.
 
 Repeating is safe even if the first attempt took effect, because each request names the wanted state of the cluster.
 """
+
+_PASSING = {*_RETRIED, "overloaded", "quarantined", "disk_full", "failed"}
+"""Error codes after which a request for a lock may succeed a little later."""
 
 _NOT_CONNECTED = (ConnectError, DNSLookupError)
 _NOT_ANSWERED = (
@@ -160,6 +164,8 @@ class AdminClient:
         self._servers = list(servers)
         self._members_seen: list[str] = []
         """Admin ports of the members. Empty until a change takes long enough to ask for them."""
+        self._cluster: Answer = {}
+        """The `cluster_id` in the answers about locks. Empty before the first one."""
         self._timeout_s = timeout_s
         self._show_progress = show_progress
         self._note = note
@@ -286,6 +292,52 @@ class AdminClient:
                 raise
             # The first attempt has removed this user.
             return answer
+
+    # -- jobs and locks
+
+    def jobs(self, count: int = 50) -> Deferred[Answer]:
+        """Fires with the queues, locks and schedules. See `Coordination.overview`."""
+        return Deferred.fromCoroutine(self._anywhere(f"/v1/jobs?count={count}"))
+
+    def failed_jobs(self, **choice: str | int) -> Deferred[Answer]:
+        """Fires with failed jobs, and their payloads. See `Coordination.failed`."""
+        query = urlencode({**choice, "payloads": "true"}, errors="surrogateescape")
+        return Deferred.fromCoroutine(self._anywhere(f"/v1/jobs/failed?{query}"))
+
+    def settle_jobs(self, action: str, choice: Answer) -> Deferred[Answer]:
+        """Retry or drop failed jobs. See `Coordination.settle`."""
+        return Deferred.fromCoroutine(self._at_leader(f"/v1/jobs/{action}", choice))
+
+    def lock(self, action: str, body: Answer, attempt_s: float, patience_s: float) -> Deferred[Answer]:
+        """
+        Send a request about a lock to any member. See `Coordination.lock`. The first answer names all members.
+
+        :param attempt_s: how long one server may take.
+        :param patience_s: after this time, ask no server for a second time.
+        """
+        return Deferred.fromCoroutine(self._lock(f"/v1/locks/{action}", body, attempt_s, patience_s))
+
+    async def _lock(self, path: str, body: Answer, attempt_s: float, patience_s: float) -> Answer:
+        clock = self._asker.clock
+        give_up_at = clock.seconds() + patience_s
+        while True:
+            failures: list[TxraftError] = []
+            for server in dict.fromkeys([self.last_asked, *self._known]):
+                try:
+                    answer = await self._asker.ask(server, "POST", path, body | self._cluster, attempt_s)
+                except TxraftError as error:
+                    if problem_in(error).code == "bad_request":
+                        raise
+                    failures.append(error)
+                    continue
+                self.last_asked, self._cluster = server, {"cluster_id": answer["cluster_id"]}
+                self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
+                return answer
+            passing = [each for each in failures if problem_in(each).code in _PASSING or str(each).endswith(TIMED_OUT)]
+            # Before the first answer, the addresses or the token are probably wrong.
+            if clock.seconds() >= give_up_at or not (passing or self._cluster):
+                raise min(failures, key=lambda each: not isinstance(each, ErrorResponse))
+            await deferLater(clock, PAUSE_S)
 
     # -- snapshots and backups
 

@@ -14,6 +14,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
 from twisted.python.failure import Failure
 
+from txraft.admin.coordination import Coordination
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.core.leader import Leader
@@ -79,6 +80,8 @@ class Operations:
         self.health = Health(node, seconds, warnings)
         self.history = History()
         self.metrics = Metrics(self.health, certificate_end_s)
+        self.coordination = Coordination(node)
+        self.metrics.registry.register(self.coordination)
         self._warnings = warnings
         self._refused_names = refused_names
         self._read_command = read_command

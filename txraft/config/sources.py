@@ -16,11 +16,13 @@ from txraft.errors import ConfigError
 
 PREFIX = "TXRAFT_"
 FILE_VARIABLE = "TXRAFT_CONFIG"
+TOKEN_VARIABLE = "TXRAFT_TOKEN"
+"""`raftctl lock` sets it for its command, which may be a server or raftctl."""
 DEFAULT_FILE = "raft.conf"
 
 _NO_KEY = re.compile(
     r"""TXRAFT_(
-        CONFIG | TEST_.*
+        CONFIG | TOKEN | TEST_.*
         # Kubernetes sets these for each service whose name begins with txraft.
         | (.*_)?SERVICE_(HOST|PORT.*) | (.*_)?PORT_\d+_(TCP|UDP).*
     )""",

@@ -43,13 +43,13 @@ class Metrics:
         self._health = health
         self._certificate_end_s = certificate_end_s
         self._has_logged = False
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
+        self.registry = CollectorRegistry()
+        self.registry.register(self)
+        ProcessCollector(registry=self.registry)
 
     def render(self) -> bytes:
         """Return all metrics, as `CONTENT_TYPE`."""
-        return generate_latest(self._registry)
+        return generate_latest(self.registry)
 
     def collect(self) -> Iterator[Metric]:
         """Called by `prometheus_client`."""

@@ -38,16 +38,16 @@ DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> None:
     """Declare the options of every command that talks to a running cluster."""
     parser.add_argument(
         "--server",
-        type=admin_address,
-        action="append",
+        type=_admin_addresses,
+        action="extend",
         default=[],
         metavar="HOST[:PORT]",
-        help=f"admin port (http_server_port) of any server of the cluster; raftctl finds the leader by itself. Repeat "
-        f"the option to name more servers, in case one is down (default: the server of --config, else "
+        help=f"admin port (http_server_port) of any server of the cluster; raftctl finds the leader by itself. Name "
+        f"several servers with commas, in case one is down (default: the server of --config, else "
         f"the cluster of `raftctl dev` in this directory, else localhost:{DEFAULT_PORT})",
     )
     parser.add_argument(
@@ -57,7 +57,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "(default: $TXRAFT_CONFIG, or without --server, a raft.conf in this directory)",
     )
     add_request_arguments(parser, "the one in --config, else no token")
-    parser.add_argument("--json", action="store_true", help="print the answer as JSON, for programs")
+    if has_json:
+        parser.add_argument("--json", action="store_true", help="print the answer as JSON, for programs")
 
 
 def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -> None:
@@ -87,6 +88,10 @@ def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -
 def admin_address(text: str) -> str:
     """Return `host:port` for the `host[:port]` of an admin port. For argparse."""
     return _address(text, DEFAULT_PORT)
+
+
+def _admin_addresses(text: str) -> list[str]:
+    return [admin_address(each.strip()) for each in text.split(",")]
 
 
 def server_id(text: str) -> str:

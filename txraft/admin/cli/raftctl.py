@@ -35,6 +35,8 @@ COMMANDS = {
     "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage"),
     "log": ("txraft.admin.cli.offline", "print the log entries of a stopped server"),
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
+    "lock": ("txraft.admin.cli.lock", "run a command on one machine at a time"),
+    "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; retry failed jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
     "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),
     "dev": ("txraft.admin.cli.dev", "run a test cluster on this machine"),
@@ -95,6 +97,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     words = sys.argv[1:] if arguments is None else arguments
     wanted = [word for word in words if not word.startswith("-")][:1]
     try:
+        if wanted == ["lock"]:
+            from txraft.admin.cli.lock import parse_with_command
+
+            return parse_with_command(make_parser(wanted), words)
         return make_parser(wanted).parse_args(words)
     except SystemExit as end:
         # For a monitor, 2 would mean that the cluster is unavailable.

@@ -77,6 +77,7 @@ _CHANGE = (
     " The response comes when the change is committed or has failed. If nothing needs to change, it is a success. Only "
     "the leader can do this; another server answers not_leader."
 )
+_ANYWHERE = " Any server can do this, and the request may be repeated."
 
 ROUTES = (
     Route("GET", "/v1/status", "status", "Show what this server is doing.", schema.Status, lambda ops, _: ops.status()),
@@ -279,6 +280,79 @@ ROUTES = (
         schema.Users,
         lambda ops, body: ops.remove_user(**body),
         schema.RemoveUser,
+    ),
+    Route(
+        "GET",
+        "/v1/jobs",
+        "jobs",
+        "List the queues, locks and schedules of the state machine's parts.",
+        schema.Jobs,
+        lambda ops, query: ops.coordination.overview(**query),
+        parameters=schema.JobsPage,
+    ),
+    Route(
+        "GET",
+        "/v1/jobs/failed",
+        "failed_jobs",
+        "List the jobs that have used up their attempts.",
+        schema.FailedJobs,
+        lambda ops, query: ops.coordination.failed(**query),
+        parameters=schema.FailedPage,
+    ),
+    Route(
+        "POST",
+        "/v1/jobs/retry",
+        "retry_jobs",
+        "Queue failed jobs again, with all their attempts." + _ANYWHERE,
+        schema.Settled,
+        lambda ops, body: ops.coordination.settle("retry", **body),
+        schema.Settle,
+    ),
+    Route(
+        "POST",
+        "/v1/jobs/drop",
+        "drop_jobs",
+        "Delete failed jobs." + _ANYWHERE,
+        schema.Settled,
+        lambda ops, body: ops.coordination.settle("drop", **body),
+        schema.Settle,
+    ),
+    Route(
+        "POST",
+        "/v1/locks/acquire",
+        "acquire_lock",
+        "Take a lock. With wait_ms, join its line: if the lock is taken, the response comes after this time or at the "
+        "caller's turn, without a token. Then ask again." + _ANYWHERE,
+        schema.Acquired,
+        lambda ops, body: ops.coordination.lock("acquire", **body),
+        schema.Acquire,
+    ),
+    Route(
+        "POST",
+        "/v1/locks/renew",
+        "renew_lock",
+        "Keep a lock for lease_ms from now." + _ANYWHERE,
+        schema.Renewed,
+        lambda ops, body: ops.coordination.lock("renew", **body),
+        schema.Renew,
+    ),
+    Route(
+        "POST",
+        "/v1/locks/release",
+        "release_lock",
+        "Give up a lock, or a place in its line." + _ANYWHERE,
+        schema.LockAnswer,
+        lambda ops, body: ops.coordination.lock("release", **body),
+        schema.Release,
+    ),
+    Route(
+        "POST",
+        "/v1/locks/once",
+        "take_turn",
+        "Take the turn of this period, unless another claim has had it." + _ANYWHERE,
+        schema.Turn,
+        lambda ops, body: ops.coordination.lock("once", **body),
+        schema.Once,
     ),
 )
 

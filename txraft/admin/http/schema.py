@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import attrs
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from txraft.admin.coordination import MAX_ROWS, MAX_SHOWN
 from txraft.admin.operations import MAX_PAGE
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.monitor import Event, Sample
@@ -40,6 +41,13 @@ Replaced = Annotated[
 Moved = Annotated[dict[str, Server], _about("new address, host:port, by server id")]
 Password = Annotated[str, _about("the hash of the password, scrypt$N$r$p$salt$key; see txraft.sessions.passwords")]
 Seconds = Annotated[float | None, _about("null if the snapshot already existed")]
+Name = Annotated[str, Meta(min_length=1, max_length=256)]
+Claim = Annotated[Name, _about("a random text that identifies the caller")]
+Part = Annotated[str, _about("the machine's attribute, such as schedule.jobs; only needed if several could be meant")]
+Rows = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
+Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Milliseconds = Annotated[int, Meta(ge=100, le=366 * 86_400_000)]
+ReturnsData = Meta(extra_json_schema={"x-returns-data": True})
 if TYPE_CHECKING:
     Code = str
 else:
@@ -56,9 +64,7 @@ class Fields(Struct, forbid_unknown_fields=True):
 class LogPage(Fields):
     first: Annotated[Index, _about("index of the first entry; by default, the newest are returned")] | UnsetType = UNSET
     count: Annotated[int, Meta(ge=1, le=MAX_PAGE)] = 50
-    payloads: Annotated[
-        bool, _about("also return the content of the entries"), Meta(extra_json_schema={"x-returns-data": True})
-    ] = False
+    payloads: Annotated[bool, _about("also return the content of the entries"), ReturnsData] = False
 
 
 class Add(Fields):
@@ -115,6 +121,49 @@ class AddUser(ChangeUser, kw_only=True):
 class RemoveUser(Fields):
     name: str
     last: bool = False
+
+
+class JobsPage(Fields):
+    count: Annotated[Rows, _about("the most rows of each list")] = 50
+
+
+class FailedPage(JobsPage):
+    part: Part | UnsetType = UNSET
+    queue: str | UnsetType = UNSET
+    after: Annotated[Number, _about("only jobs with a higher id")] = 0
+    payloads: Annotated[bool, _about("also return payloads and errors"), ReturnsData] = False
+
+
+class Settle(Fields):
+    ids: Annotated[list[Number], Meta(max_length=MAX_ROWS)] = []
+    all: Annotated[bool, _about("all failed jobs, instead of ids")] = False
+    part: Part | UnsetType = UNSET
+    queue: Annotated[str, _about("with all: only this queue")] | UnsetType = UNSET
+
+
+class LockRequest(Fields, kw_only=True):
+    name: Name
+    part: Part | UnsetType = UNSET
+    cluster_id: Annotated[str, _about("that of an earlier answer; other clusters answer not_found")] | UnsetType = UNSET
+
+
+class Release(LockRequest, kw_only=True):
+    claim: Claim
+
+
+class Acquire(Release, kw_only=True):
+    lease_ms: Milliseconds
+    owner: Annotated[str, _about("a name for people")] = ""
+    wait_ms: Annotated[int, Meta(ge=0, le=5000), _about("0: don't join the line")] = 0
+
+
+class Renew(LockRequest, kw_only=True):
+    token: Number
+    lease_ms: Milliseconds
+
+
+class Once(Release, kw_only=True):
+    period_ms: Milliseconds
 
 
 # -- answers
@@ -225,6 +274,90 @@ class User(Fields):
 
 class Users(Fields):
     users: list[User]
+
+
+class Row(Fields):
+    part: Annotated[str, _about("the machine's attribute; empty for the machine itself")]
+    name: str
+
+
+class Queue(Row):
+    waiting: Annotated[int, _about("jobs that wait for a worker, or for their time")]
+    ready: Annotated[int, _about("those of them that are due")]
+    is_ready_capped: Annotated[bool, _about("more jobs may be due than were counted")]
+    running: int
+    failed: int
+    due_s: Annotated[float | None, _about("in how many seconds the first waiting job is due; negative if overdue")]
+
+
+class Holder(Fields):
+    owner: str
+    token: int
+
+
+class Lock(Row):
+    count: Annotated[int, _about("how many may hold it at once")]
+    held: int
+    waiting: int
+    holders: Annotated[list[Holder], _about("the ten oldest")]
+
+
+class Schedule(Row):
+    every_s: float | None
+    cron: str | None
+    zone: str
+    missed: str
+    queue: str
+    problem: Annotated[str, _about("why the next slot can't be computed; else empty")]
+    dropped: Annotated[int, _about("slots that found the queue full")]
+    next_s: Annotated[float | None, _about("the next slot, in seconds since 1970")]
+
+
+class Jobs(Fields):
+    parts: dict[str, Literal["jobs", "locks", "schedule"]]
+    queues: list[Queue]
+    locks: list[Lock]
+    schedules: list[Schedule]
+    cut: Annotated[list[str], _about("the lists that may have more rows")]
+
+
+class FailedJob(Fields):
+    part: str
+    queue: str
+    id: int
+    attempts: int
+    time_s: Annotated[float, _about("when it failed, in seconds since 1970")]
+    payload: Annotated[str, _about(f"up to {MAX_SHOWN} characters; only with payloads=true")] | UnsetType = UNSET
+    error: Annotated[str, _about("only with payloads=true")] | UnsetType = UNSET
+
+
+class FailedJobs(Fields):
+    jobs: list[FailedJob]
+    is_cut: bool
+
+
+class Settled(Fields):
+    count: int
+    skipped: Annotated[list[int], _about("ids that aren't failed jobs, or whose key another job has now")]
+
+
+class LockAnswer(Fields):
+    cluster_id: str
+    admin_addresses: Annotated[list[str], _about("those of all members; each can answer the next request")]
+
+
+class Acquired(LockAnswer):
+    token: Annotated[int | None, _about("the fencing token; null: ask again")]
+    owner: str | None
+    pause_ms: Annotated[int, _about("wait so long before you ask again; 0 unless very many callers wait")]
+
+
+class Renewed(LockAnswer):
+    is_held: bool
+
+
+class Turn(LockAnswer):
+    is_turn: bool
 
 
 class Failure(Fields):

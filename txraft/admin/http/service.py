@@ -180,7 +180,9 @@ class AdminResource(Resource):
             # Without parameters, because they may be private data.
             path = request.path.decode("latin-1")[:80]
             code = response.code if isinstance(response, Response) else 200
-            _log.info("{client} asked for {path}: {code}", client=client, path=path, code=code)
+            # Each holder of a lock and each waiter asks every few seconds.
+            if code != 200 or path not in ("/v1/locks/acquire", "/v1/locks/renew"):
+                _log.info("{client} asked for {path}: {code}", client=client, path=path, code=code)
         # If the client has disconnected, its request has still been carried out. Only the response is dropped.
         if isinstance(response, FileResponse):
             if disconnected or self._is_stopping:

@@ -3,6 +3,7 @@
 import { openChange } from "./change.js";
 import { showCharts } from "./charts.js";
 import { ask, byId, capital, clock, duration, element, number, pageOf, showList, write } from "./common.js";
+import { markJobsStale, showJobs } from "./jobs.js";
 
 const HEALTH_MS = 400;
 const HISTORY_MS = 1000;
@@ -125,9 +126,9 @@ function continueChange() {
   if (isMember || wanted.get("change") === "add") openChange(wanted.get("change"), wanted.get("server"), health);
 }
 
+/** Ask again and again, until `show` returns false. */
 async function repeat(path, pauseMs, show, failed) {
-  for (;;) {
-    await ask(path).then(show, failed).catch(reportError);
+  while ((await ask(path).then(show, failed).catch(reportError)) !== false) {
     // A hidden tab still has the verdict in its title.
     await new Promise((resume) => setTimeout(resume, document.hidden ? 5 * pauseMs : pauseMs));
   }
@@ -154,3 +155,5 @@ repeat("/v1/history", HISTORY_MS, (answer) => {
   showCharts(answer);
   showEvents();
 }, () => {}); // The request for the health reports a lost server.
+
+repeat("/v1/jobs", HISTORY_MS, showJobs, markJobsStale);

@@ -1,0 +1,248 @@
+"""Locks, jobs and schedules at the admin port and in `raftctl`, on simulated servers."""
+
+from __future__ import annotations
+
+import io
+import json
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.admin_stub import SimulatedServers
+from tests.support.http import Admin, started
+from txraft import Machine
+from txraft.admin import coordination
+from txraft.admin.cli import connection, raftctl
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client import AdminClient, Asker, ErrorResponse
+from txraft.admin.problems import Unreachable
+from txraft.config.sources import from_environment
+from txraft.parts import Coordinator, Jobs, Locks
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.parts import layout_of
+from txraft.typed.state_machine import TypedStateMachine
+
+ESCAPES = "\x1b[2J<b>\n"
+TAKE = {"name": "a", "claim": "x", "lease_ms": 30_000, "owner": "ann"}
+
+
+class Site:
+    """Three servers. All requests go to a follower."""
+
+    def __init__(self, machine=Coordinator, **options):
+        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(machine))
+        self.cluster.start()
+        for server in self.cluster.servers.values():
+            # Instead of the simulator's wrapper, which still gets all entries.
+            server.node.machine = server.machine
+        self.servers = SimulatedServers(self.cluster)
+        self.leader = self.cluster.elect()
+        self.cluster.run(1)
+        self.node = next(node for node in self.cluster.running() if node is not self.leader)
+        self.address = f"{self.node.settings.server_id}:29998"
+        self.admin = Admin(self.cluster, self.node, **options)
+
+    def call(self, method, *args, **kwargs):
+        return decode_outcome(method, self.servers.result(self.node.propose(encode_call(method, args, kwargs))))
+
+    def fail(self, payload, queue="", jobs=Coordinator.jobs):
+        self.call(jobs.put, payload, queue=queue, attempts=1)
+        job = self.call(jobs.claim, "worker", queue=queue)
+        self.call(jobs.fail, job.id, job.token, f"no{ESCAPES}")
+
+    def client(self):
+        return AdminClient(Asker(self.servers, self.cluster.clock), [self.address])
+
+    def raftctl(self, monkeypatch, *words):
+        out = io.StringIO()
+
+        def run(options, work):
+            screen, target = Screen(out, out, options.json), connection.Target((self.address,))
+            return self.servers.result(connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10))
+
+        monkeypatch.setattr(connection, "run", run)
+        return raftctl.main(["jobs", *words]), out.getvalue()
+
+
+def test_raftctl_jobs_shows_queues_locks_and_slots_and_keeps_text_as_text(monkeypatch):
+    site = Site()
+    site.fail(ESCAPES, ESCAPES)
+    site.call(Coordinator.jobs.put, 1)
+    site.call(Coordinator.jobs.put, 2, delay=timedelta(days=1))
+    site.call(Coordinator.locks.acquire, ESCAPES, "x", timedelta(days=1), "ann")
+    site.call(Coordinator.schedule.add, "nightly", every=timedelta(days=1))
+    site.cluster.run(5)
+    status, text = site.raftctl(monkeypatch)
+    rows = [" ".join(line.split()) for line in text.splitlines()]
+    assert status == 0
+    assert {r"jobs \x1b[2J<b>\n 0 0 0 1 -", "jobs - 2 1 0 0 due for 5 s", r"locks \x1b[2J<b>\n ann 1 0"} <= {*rows}
+    assert [row for row in rows if row.startswith("schedule nightly every 1 d") and "00:00:00" in row]
+    assert site.raftctl(monkeypatch, "failed")[1].count(r"\x1b[2J<b>\n") == 3
+    assert json.loads(site.raftctl(monkeypatch, "failed", "--json")[1])["jobs"][0]["payload"] == ESCAPES
+    assert site.admin.ask("GET", "/v1/jobs").json["locks"][0]["holders"] == [{"owner": "ann", "token": 1}]
+
+
+def test_failed_jobs_are_retried_and_dropped(monkeypatch):
+    site = Site()
+    for queue in "aaabb":
+        site.fail("x", queue)
+    assert site.raftctl(monkeypatch, "retry", "1") == (0, "Queued again: 1 failed job.\n")
+    status, text = site.raftctl(monkeypatch, "drop", "2", "1")
+    assert (status, text) == (1, "Dropped: 1 failed job.\nSkipped 1: there is no such failed job.\n")
+    assert site.raftctl(monkeypatch, "drop", "--all", "--queue", "b") == (0, "Dropped: 2 failed jobs.\n")
+    assert site.admin.post("/v1/jobs/retry", {"all": True}).json == {"count": 1, "skipped": []}
+    [queue] = site.admin.ask("GET", "/v1/jobs").json["queues"]
+    assert (queue["name"], queue["waiting"], queue["failed"]) == ("a", 2, 0)
+
+
+def test_answers_are_bounded_and_say_so():
+    site = Site()
+    for queue in "aab":
+        site.fail(["x" * 10_000] * 20, queue)
+    overview = site.admin.ask("GET", "/v1/jobs?count=1").json
+    assert (len(overview["queues"]), overview["cut"]) == (1, ["queues"])
+    page = site.admin.ask("GET", "/v1/jobs/failed?count=2&payloads=true").json
+    assert ([(job["id"], len(job["payload"])) for job in page["jobs"]], page["is_cut"]) == ([(1, 503), (2, 503)], True)
+    page = site.admin.ask("GET", "/v1/jobs/failed?count=2&after=1").json
+    assert ([job["id"] for job in page["jobs"]], page["is_cut"]) == ([2, 3], False)
+
+
+def test_a_monitor_sees_numbers_but_no_payload_or_error_and_takes_no_lock():
+    site, monitor = Site(token=b"o" * 16, monitor_token=b"m" * 16), {"authorization": f"Bearer {'m' * 16}"}
+    site.fail("private")
+    assert [*site.admin.ask("GET", "/v1/jobs/failed", **monitor).json["jobs"][0]] == [
+        *("part", "queue", "id", "attempts", "time_s")
+    ]
+    assert site.admin.ask("GET", "/v1/jobs/failed?payloads=true", **monitor).code == 403
+    assert site.admin.post("/v1/locks/acquire", TAKE, **monitor).code == 403
+    assert site.admin.ask("GET", "/v1/jobs").code == 401
+
+
+class Twice(Machine):
+    a: Locks
+    b: Locks
+    mails: Jobs[str]
+    faxes: Jobs[str]
+
+
+def test_raftctl_does_not_guess_between_two_parts(monkeypatch):
+    site = Site(Twice)
+    assert "a and b; choose one with --part" in site.admin.post("/v1/locks/acquire", TAKE).text
+    assert "use 'a' or 'b'" in site.admin.post("/v1/locks/acquire", TAKE | {"part": "mails"}).text
+    assert site.admin.post("/v1/locks/acquire", TAKE | {"part": "b"}).json["token"] == 1
+    site.fail("x", jobs=Twice.mails)
+    site.fail("x", jobs=Twice.faxes)
+    assert "choose one with --part" in site.raftctl(monkeypatch, "drop", "1")[1]
+    assert site.raftctl(monkeypatch, "drop", "1", "--part", "faxes")[0] == 0
+    assert [job["part"] for job in site.admin.ask("GET", "/v1/jobs/failed").json["jobs"]] == ["mails"]
+
+
+def test_the_machine_itself_may_be_the_part():
+    assert Site(Locks).admin.post("/v1/locks/acquire", TAKE).json["token"] == 1
+    site = Site(Jobs[str])
+    site.fail("x", jobs=SimpleNamespace(**layout_of(Jobs[str]).methods))
+    assert site.admin.post("/v1/jobs/drop", {"ids": [1]}).json["count"] == 1
+
+
+def test_a_machine_without_parts_says_what_to_use():
+    _, admin = started()
+    assert admin.ask("GET", "/v1/jobs").json["parts"] == {}
+    for answer in (admin.post("/v1/locks/acquire", TAKE), admin.post("/v1/jobs/drop", {"all": True})):
+        assert (answer.code, "state_machine=coordinator" in answer.text) == (400, True)
+
+
+def test_a_waiter_is_answered_at_its_turn_and_a_dead_one_gets_no_whole_lease(monkeypatch):
+    site, waiter = Site(), TAKE | {"claim": "y", "wait_ms": 5000, "lease_ms": 3_600_000}
+    site.admin.post("/v1/locks/acquire", TAKE)
+    assert site.admin.post("/v1/locks/acquire", waiter | {"wait_ms": 100}).json["owner"] == "ann"
+    waiting = site.admin.begin(
+        "POST", "/v1/locks/acquire", json.dumps(waiter).encode(), content_type="application/json"
+    )
+    site.cluster.run(1)
+    assert not waiting.is_answered
+    monkeypatch.setattr(coordination, "MAX_WAITING", 1)
+    assert site.admin.post("/v1/locks/acquire", waiter).json["pause_ms"] == 1000
+    site.admin.post("/v1/locks/release", {"name": "a", "claim": "x"})
+    assert site.cluster.run_until(lambda: waiting.is_answered, 0.1)
+    site.cluster.run(11)
+    assert site.admin.ask("GET", "/v1/jobs").json["locks"] == []
+
+
+def test_a_holder_goes_on_with_members_that_it_was_not_told_about():
+    site = Site()
+    client = site.client()
+    site.servers.lose_answer_of = "/v1/locks/renew"
+    assert site.servers.result(client.lock("acquire", TAKE, 3, 0))["token"] == 1
+    site.cluster.crash(site.node.settings.server_id)
+    renewal = {"name": "a", "token": 1, "lease_ms": 1000}
+    assert site.servers.result(client.lock("renew", renewal, 3, 0))["is_held"]
+    assert isinstance(site.servers.result(site.client().lock("renew", renewal, 3, 60), 0.1), Unreachable)
+
+
+def test_a_holder_takes_no_answer_from_another_cluster():
+    site = Site()
+    assert site.admin.post("/v1/locks/acquire", TAKE | {"cluster_id": "another"}).code == 404
+    client = site.client()
+    cluster_id = site.servers.result(client.lock("acquire", TAKE, 3, 0))["cluster_id"]
+    sent, request = [], site.servers.request
+    site.servers.request = lambda *args, **options: sent.append(options["json"]) or request(*args, **options)
+    site.servers.result(client.lock("acquire", TAKE, 3, 0))
+    assert sent[0]["cluster_id"] == cluster_id != ""
+
+
+def test_a_semaphore_of_the_same_name_is_refused_at_once():
+    site = Site()
+    site.call(Coordinator.locks.acquire, "a", "z", count=2)
+    error = site.servers.result(site.client().lock("acquire", TAKE, 3, 60), 1)
+    assert isinstance(error, ErrorResponse)
+    assert "count=2" in str(error)
+
+
+def test_queues_and_locks_have_metrics():
+    site = Site()
+    site.fail("x", 'a"\n')
+    site.call(Coordinator.jobs.put, "x")
+    site.admin.post("/v1/locks/acquire", TAKE)
+    site.cluster.run(7)
+    families = text_string_to_metric_families(site.admin.ask("GET", "/metrics").text)
+    found = {(each.name, *sorted(each.labels.values())): each.value for family in families for each in family.samples}
+    assert found["txraft_queue_jobs", 'a"\n', "failed", "jobs"] == found["txraft_locks", "locks"] == 1
+    assert found["txraft_jobs_total", "jobs", "put"] == 2
+    assert round(found["txraft_queue_overdue_seconds", "", "jobs"]) == 7
+
+
+def test_the_command_gets_all_words_after_the_first_dashes():
+    line = "lock a --server x,y:1 --server z --once-per 1h30m -- git --wait log -- file"
+    options = raftctl.parse(line.split())
+    assert options.command == ["git", "--wait", "log", "--", "file"]
+    assert (options.server, options.once_per) == (["x:29998", "y:1", "z:29998"], 5400)
+    assert (options.wait, raftctl.parse(["lock", "--no-wait", "a", "--", "x"]).wait) == (float("inf"), 0)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("lock a make backup", "must follow `--`, as in: raftctl lock NAME -- make backup"),
+        ("lock a --", "must follow `--`"),
+        ("lock -- make", "required: NAME"),
+        ("lock a b -- make", "before `--`: b"),
+        ("lock a --once-per hourly -- make", "write it like 30s"),
+        ("lock a --lease 0 -- make", "use 1s to 366d"),
+        ("lock a --wait 1 --no-wait -- make", "not allowed with"),
+        ("jobs retry", "either ids or --all"),
+        ("jobs drop 1 --all", "either ids or --all"),
+        ("jobs drop 1 --queue a", "--queue has no meaning"),
+        ("jobs failed 1", "an id has no meaning"),
+    ],
+)
+def test_a_wrong_command_line_says_what_to_write(line, said, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        raise SystemExit(raftctl.main(line.split()))
+    assert said in capsys.readouterr().err
+
+
+def test_the_token_is_no_setting_of_a_server_or_of_raftctl():
+    assert from_environment({"TXRAFT_TOKEN": "7"}) == []

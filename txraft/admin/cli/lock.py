@@ -1,0 +1,312 @@
+"""`raftctl lock`: run a command while this process holds a lock of the cluster. `watchdog.py` ends it in time."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import re
+import secrets
+import shlex
+import shutil
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThread
+
+from txraft.admin.cli import connection
+from txraft.admin.cli.screen import Screen
+from txraft.admin.cli.watchdog import Outcome, Watchdog, now
+from txraft.admin.client import PAUSE_S, AdminClient, Answer
+from txraft.admin.problems import NoAnswer
+from txraft.config.sources import TOKEN_VARIABLE
+from txraft.errors import TxraftError
+
+BUSY, LOST, FAILED, NOT_EXECUTABLE, NOT_FOUND = range(123, 128)
+"""Exit statuses. The last three mean the same as for `env` and `timeout`."""
+
+RENEW, TERM, KILL = 1 / 6, 0.7, 0.9
+"""What happens at which share of the lease, counted from the request for it. The rest is for clocks that differ."""
+
+ATTEMPT_S = 3.0
+"""The longest time for one server's answer, and for one wait in the line. A place in the line lasts 10 s."""
+
+PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+
+_SILENT = "raftctl was paused, or no server answered"
+_UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "": 1}
+_DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d|$)"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `raftctl lock`."""
+    parser.usage = "%(prog)s NAME [options] -- COMMAND [ARGUMENT ...]"
+    parser.description = (
+        f"Wait for a lock, run a command, and release the lock. The fencing token is in ${TOKEN_VARIABLE}. If the lock "
+        "can't be renewed, the command and its children get SIGTERM, and SIGKILL before another machine can get the "
+        "lock. The servers need state_machine=coordinator, or a machine with a Locks part."
+    )
+    parser.epilog = (
+        f"Exit status: that of the command; 0 if --once-per has skipped it; {BUSY} the lock was not free in time; "
+        f"{LOST} the lock was lost, and the command was ended; {FAILED} the cluster is unreachable or refuses; "
+        f"{NOT_EXECUTABLE} the command can't be run; {NOT_FOUND} it wasn't found; 2 wrong command line."
+    )
+    parser.add_argument("name", metavar="NAME", help="name of the lock")
+    waiting = parser.add_mutually_exclusive_group()
+    waiting.add_argument(
+        "--wait",
+        type=_duration(0),
+        default=float("inf"),
+        metavar="TIME",
+        help="give up if the lock isn't free after this time, such as 90s or 5m (default: wait for ever)",
+    )
+    waiting.add_argument("--no-wait", dest="wait", action="store_const", const=0, help="give up at once, and silently")
+    parser.add_argument(
+        "--once-per",
+        type=_duration(1),
+        metavar="TIME",
+        help="do nothing if any machine has already had the turn of this period, such as 1h or 1d. A turn may be a "
+        "tenth of the period early. It counts also if the command fails",
+    )
+    parser.add_argument(
+        "--lease",
+        type=_duration(1),
+        default=30.0,
+        metavar="TIME",
+        help="how long the lock stays taken if this machine dies. The command survives an outage of the cluster of "
+        "half this time (default: 30s)",
+    )
+    parser.add_argument("--part", help="the machine's attribute with the locks, if it has several")
+    connection.add_arguments(parser, has_json=False)
+    parser.set_defaults(refuse=parser.error)
+
+
+def parse_with_command(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+    """Parse raftctl's command line. `command` gets all words after the first `--`; argparse would drop a later `--`."""
+    end = words.index("--") if "--" in words else len(words)
+    options, unknown = parser.parse_known_args(words[:end])
+    options.command = words[end + 1 :]
+    if not options.command:
+        options.refuse(f"the command must follow `--`, as in: raftctl lock NAME -- {shlex.join(unknown) or 'COMMAND'}")
+    if unknown:
+        options.refuse(f"unrecognized arguments before `--`: {shlex.join(unknown)}")
+    return options
+
+
+def _duration(least_s: float) -> Callable[[str], float]:
+    """Return a function for argparse that turns a text such as 1h30m into seconds."""
+
+    def seconds(text: str) -> float:
+        if len(text) > 30 or not re.fullmatch(f"({_DURATION})+", text):
+            raise argparse.ArgumentTypeError(f"{text!r} is not a duration; write it like 30s, 5m, 1h30m or 1d")
+        value = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION, text))
+        if not least_s <= value <= 366 * _UNITS_S["d"]:
+            raise argparse.ArgumentTypeError(f"{text!r} is out of range; use {least_s}s to 366d")
+        return value
+
+    return seconds
+
+
+class _LockScreen(Screen):
+    """Marks raftctl's lines, since they stand among those of the command."""
+
+    def say(self, sentence: str) -> None:
+        super().say(f"raftctl: {sentence}")
+
+    def failed(self, error: TxraftError) -> None:
+        # That advice is about a change of the members.
+        self.say(f"{error}.") if isinstance(error, NoAnswer) else super().failed(error)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run `raftctl lock`. Return the exit status."""
+    screen = _LockScreen(sys.stdout, sys.stderr)
+    program = options.command[0]
+    # Before anything else, so that a machine without the program doesn't use up the turn of --once-per.
+    if shutil.which(program) is None:
+        exists = "/" in program and os.path.exists(program)
+        return _not_started(screen, program, errno.EACCES if exists else errno.ENOENT)
+    # Each later thread inherits this, and so does the watchdog. A signal that `nohup` ignores stays ignored.
+    numbers = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    statuses: list[int] = []
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        from twisted.internet import reactor
+
+        locked = _LockedRun(options, client, screen, reactor)
+        threading.Thread(target=_receive_signals, args=(numbers, reactor, locked.on_signal), daemon=True).start()
+        statuses.append(await locked.run())
+        return 0
+
+    is_misconfigured = connection.run(options, work, screen) == 2
+    return statuses[0] if statuses else 2 if is_misconfigured else FAILED
+
+
+def _not_started(screen: Screen, program: str, number: int) -> int:
+    if number == errno.ENOENT and shutil.which(program) is None:
+        advice = "; for a line of the shell, write -- sh -c 'LINE'" if " " in program else ""
+        screen.say(f"{program}: command not found{advice}")
+        return NOT_FOUND
+    is_script = number in (errno.ENOENT, errno.ENOEXEC)
+    screen.say(f"{program}: {os.strerror(number)}{'; check its first line, such as #!/bin/sh' if is_script else ''}")
+    return NOT_EXECUTABLE
+
+
+def _receive_signals(numbers: list[signal.Signals], reactor: Any, handle: Callable[[int, bool], None]) -> None:
+    """Call `handle` in the reactor with each signal, and whether it comes from a key such as Ctrl-C."""
+    while True:
+        if hasattr(signal, "sigwaitinfo"):
+            info = signal.sigwaitinfo(numbers)
+            # A positive code means that the kernel has sent it.
+            reactor.callFromThread(handle, info.si_signo, info.si_code > 0 and info.si_signo != signal.SIGHUP)
+        else:
+            reactor.callFromThread(handle, signal.sigwait(numbers), False)
+
+
+class _LockedRun:
+    """One run of the command, from the wait for the lock to its release."""
+
+    def __init__(self, options: argparse.Namespace, client: AdminClient, screen: Screen, reactor: Any) -> None:
+        self._options = options
+        self._client = client
+        self._screen = screen
+        self._reactor = reactor
+        self._name: str = options.name
+        self._lease_s: float = options.lease
+        self._claim = secrets.token_hex(16)
+        self._taking: Deferred[int | tuple[int, float]] = Deferred()
+        self._watchdog: Watchdog | None = None
+        self._signal = 0
+        self._why_lost = _SILENT
+
+    async def run(self) -> int:
+        """Return the exit status."""
+        self._taking = Deferred.fromCoroutine(self._take())
+        try:
+            taken = await self._taking
+        except CancelledError:
+            await self._release()
+            return 128 + self._signal
+        if isinstance(taken, int):
+            return taken
+        outcome = await self._run_command(*taken)
+        if outcome.status is None and not outcome.errno:
+            self._screen.say(f"lost the lock {self._name!r}, and ended the command: {self._why_lost}")
+            return LOST
+        await self._release()
+        if outcome.left_behind:
+            self._screen.say(f"the command has ended; ended {outcome.left_behind} of its processes that were left")
+        if outcome.status is None:
+            return _not_started(self._screen, self._options.command[0], outcome.errno)
+        return outcome.status
+
+    def on_signal(self, number: int, is_from_key: bool) -> None:
+        """Stop waiting for the lock, or pass the signal on. The terminal sends its signals to the command, too."""
+        if self._watchdog is None:
+            self._signal = number
+            self._taking.cancel()
+        elif not is_from_key:
+            self._watchdog.pass_on(number)
+
+    async def _take(self) -> int | tuple[int, float]:
+        """Return the lock's token and when it was requested, or an exit status."""
+        options, patience_s = self._options, self._options.timeout
+        # The turn comes first, so that the wait for a long run doesn't shift it.
+        if options.once_per is not None:
+            answer = await self._ask("once", patience_s, claim=self._claim, period_ms=_ms(options.once_per))
+            if not answer["is_turn"]:
+                self._tell_person(f"{self._name!r} has already had its turn in this period")
+                return 0
+        # The first answer should come at once, since it names the other members.
+        give_up_at, told, longest_s = now() + options.wait, None, 0.001
+        fields = {
+            "claim": self._claim,
+            "lease_ms": _ms(self._lease_s),
+            "owner": f"{socket.gethostname()}:{os.getpid()}",
+        }
+        while True:
+            asked_at = now()
+            wait_ms = _ms(max(0, min(give_up_at - asked_at, longest_s)))
+            answer = await self._ask("acquire", patience_s, **fields, wait_ms=wait_ms)
+            patience_s, longest_s = max(options.timeout, self._lease_s), min(self._lease_s * RENEW, ATTEMPT_S)
+            if answer["token"] is not None:
+                # After a late answer, there may be no time to renew the lease.
+                if now() < asked_at + self._lease_s * TERM / 2:
+                    return answer["token"], asked_at
+            elif not wait_ms:
+                return await self._give_up(answer["owner"])
+            elif answer["owner"] not in (told, None, fields["owner"]):
+                told = answer["owner"]
+                self._tell_person(f"waiting for the lock {self._name!r}, which {told} holds")
+            await deferLater(self._reactor, answer["pause_ms"] / 1000)
+
+    async def _give_up(self, owner: str | None) -> int:
+        sentence = f"{owner or 'another program'} holds the lock {self._name!r}"
+        if self._options.wait:
+            await self._release()
+            self._screen.say(f"gave up after {self._options.wait:g} s: {sentence}")
+        else:
+            self._tell_person(sentence)
+        return BUSY
+
+    async def _run_command(self, token: int, asked_at: float) -> Outcome:
+        environment = os.environ | {TOKEN_VARIABLE: str(token)}
+        watchdog = self._watchdog = Watchdog(self._options.command, environment, *self._deadlines(asked_at))
+        renewing = Deferred.fromCoroutine(self._renew(watchdog, token, asked_at))
+        renewing.addErrback(lambda failure: failure.trap(CancelledError))
+        try:
+            outcome: Outcome = await deferToThread(watchdog.wait)
+            return outcome
+        finally:
+            renewing.cancel()
+
+    async def _renew(self, watchdog: Watchdog, token: int, asked_at: float) -> None:
+        """Move the watchdog's deadlines after each renewal."""
+        while True:
+            await deferLater(self._reactor, max(0, asked_at + self._lease_s * RENEW - now()))
+            sent_at = now()
+            try:
+                answer = await self._ask("renew", 0, token=token, lease_ms=_ms(self._lease_s))
+            except TxraftError as error:
+                self._why_lost = str(error)
+                await deferLater(self._reactor, PAUSE_S)
+                continue
+            if not answer["is_held"]:
+                self._why_lost = "its lease has ended"
+                # Another machine may have the lock already.
+                watchdog.allow(now(), min(now() + 1, self._deadlines(asked_at)[1]))
+                return
+            asked_at, self._why_lost = sent_at, _SILENT
+            watchdog.allow(*self._deadlines(asked_at))
+
+    def _deadlines(self, asked_at: float) -> tuple[float, float]:
+        return asked_at + self._lease_s * TERM, asked_at + self._lease_s * KILL
+
+    async def _release(self) -> None:
+        try:
+            await self._ask("release", min(self._options.timeout, self._lease_s), claim=self._claim)
+        except TxraftError as error:
+            self._screen.say(f"the lock {self._name!r} may stay taken for {self._lease_s:g} s: {error}")
+
+    def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:
+        options = self._options
+        body = {"name": self._name, **fields} | ({} if options.part is None else {"part": options.part})
+        # A silent server must leave time for the next ones.
+        attempt_s = min(max(0.5, self._lease_s * RENEW), ATTEMPT_S) if self._watchdog else ATTEMPT_S
+        return self._client.lock(what, body, attempt_s + fields.get("wait_ms", 0) / 1000, patience_s)
+
+    def _tell_person(self, sentence: str) -> None:
+        """Print a note only on a terminal, because cron mails all output."""
+        if os.isatty(2):
+            self._screen.say(sentence)
+
+
+def _ms(seconds: float) -> int:
+    return round(seconds * 1000)
