@@ -36,7 +36,10 @@ RUN_BY = {
     "cd examples/bank && raftctl simulate": "test_simulate_command.py",
     "twistd --pidfile /run/txraft.pid": "test_signals_process.py",
     "raftctl dev --nodes": "test_readme.py",
-    "raftctl dev --machine": "test_readme.py",
+    "raftctl dev --machine bank": "test_readme.py",
+    "raftctl dev --machine coordinator": "test_coordinator_guide.py",
+    "raftctl lock report": "test_coordinator_guide.py",
+    "raftctl jobs": "test_coordinator_guide.py",
     "uvicorn app:app": "test_embedding.py",
     "curl -X POST": "test_embedding.py",
     "PYTHONPATH=. twistd": "test_embedding.py",
@@ -138,7 +141,10 @@ class ReadmeTests(SynchronousTestCase):
 
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
         counter, lottery = "counter/txraft_counter/machine.py", "lottery/test_lottery.py"
-        for excerpt, file in zip(blocks("python"), ("bank.py", "deposit.py"), strict=True):
+        *bank, shop = blocks("python")
+        for line in shop.splitlines():
+            self.assertIn(line.partition("  #")[0].removesuffix(" None:"), (ROOT / "examples/shop/shop.py").read_text())
+        for excerpt, file in zip(bank, ("bank.py", "deposit.py"), strict=True):
             self.assertIn(excerpt, (ROOT / "examples" / "bank" / file).read_text())
         pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
         for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
@@ -259,7 +265,7 @@ def test_the_bank_is_served(shell: Shell, tmp_path: pathlib.Path) -> None:
         for balance in ("20\n", "40\n"):
             paid = run(shell(command("python deposit.py").replace("python", sys.executable)), examples)
             assert (paid.returncode, paid.stdout) == (0, balance), paid.stderr
-    line = f"{command('raftctl dev --machine')} --base-port {free_base_port()}"
+    line = f"{command('raftctl dev --machine bank')} --base-port {free_base_port()}"
     shutil.copy(examples / "bank.py", tmp_path)
     with started(shell(line), tmp_path):
         wait_until(lambda: "The cluster is ready" in (tmp_path / "output").read_text(), "a leader")
