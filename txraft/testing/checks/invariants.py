@@ -116,6 +116,8 @@ def _check_leading(raft: Raft, leader: Leader) -> None:
     if log.bytes_between(raft.commit_index + 1, log.last_index + 1) > uncommitted_bytes:
         broken("uncommitted_bytes is less than the uncommitted entries", name, uncommitted_bytes)
     is_bounded = uncommitted_bytes <= settings.max_uncommitted_bytes or log.term(raft.commit_index) != raft.term
+    # One command of any length may be reserved while nothing is uncommitted. It is judged when it is in the log.
+    is_bounded |= raft.commit_index == log.last_index
     if not is_bounded and uncommitted_bytes > settings.max_uncommitted_bytes + _unreserved_bytes(raft):
         broken("uncommitted_bytes exceeds its limit", name, uncommitted_bytes)
 
