@@ -181,9 +181,7 @@ class Jobs(Machine, Generic[T]):
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
         # A subclass may have other defaults.
-        self.set_limits(
-            self.max_jobs if max_jobs is None else max_jobs, self.max_failed if max_failed is None else max_failed
-        )
+        self.set_limits(self.max_jobs if max_jobs is None else max_jobs, max_failed)
 
     # -- producers
 
@@ -237,12 +235,19 @@ class Jobs(Machine, Generic[T]):
             raise QueueFull(f"{name} has {size} jobs, and max_jobs is {self.max_jobs}; try later, or add workers")
 
     @command
-    def set_limits(self, max_jobs: int | None, max_failed: int = 10_000) -> None:
-        """Change the limits of all queues. Jobs above `max_jobs` stay. See the class for the parameters."""
+    def set_limits(self, max_jobs: int | None, max_failed: int | None = None) -> None:
+        """
+        Change the limits of all queues. Jobs above `max_jobs` stay.
+
+        :param max_jobs: None: any number.
+        :param max_failed: None: unchanged.
+        """
         if max_jobs is not None:
             require_number("max_jobs", max_jobs, 1, MAX_JOBS)
-        require_number("max_failed", max_failed, 0, MAX_FAILED)
-        self.max_jobs, self.max_failed = max_jobs, max_failed
+        if max_failed is not None:
+            require_number("max_failed", max_failed, 0, MAX_FAILED)
+            self.max_failed = max_failed
+        self.max_jobs = max_jobs
 
     # -- workers
 
