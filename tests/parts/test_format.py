@@ -1,0 +1,151 @@
+"""
+The parts' state and commands are a format. A log and a snapshot of each released version must keep their meaning.
+
+Never change a file in `data`. When a part gets a new version, add one: `python -m tests.parts.test_format NAME`.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import pathlib
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from tests.support.lone_parts import seconds
+from txraft import Machine
+from txraft.parts import Jobs, Locks, Schedule
+from txraft.typed.calls import encode_call
+from txraft.typed.parts import parts_in
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
+
+DATA = pathlib.Path(__file__).parent / "data"
+FILES = pytest.mark.parametrize("path", sorted(DATA.glob("*.json")), ids=lambda path: path.stem)
+START_MS = int(datetime(2026, 3, 29, 0, 59, 30, tzinfo=UTC).timestamp() * 1000)
+
+
+@dataclass
+class Mail:
+    to: str
+
+
+class Frozen(Machine):
+    locks: Locks
+    mails: Jobs[Mail] = Jobs(max_jobs=6, max_failed=2)
+    schedule: Schedule
+
+
+def call(method: Any, *args: object, **kwargs: object) -> bytes:
+    return encode_call(method, args, kwargs)
+
+
+def story() -> list[bytes | int | None]:
+    """Return calls, seconds that pass, and None for the snapshot. At that point, every attribute is in use."""
+    locks, mails, schedule = Frozen.locks, Frozen.mails, Frozen.schedule
+    return [
+        *(call(locks.acquire, "two", claim, seconds(8), claim.upper(), 2) for claim in "abcd"),
+        call(locks.acquire, "two", "e"),
+        call(locks.once, "daily", timedelta(days=1), "a"),
+        *(call(mails.put, Mail(to), attempts=1, queue="q") for to in ("ann", "bob", "cleo")),
+        *(call(mails.put, Mail(key), key=key, delay=seconds(3 - number)) for number, key in enumerate("xyzx")),
+        call(schedule.add, "interval", every=seconds(4), missed="all", queue="often"),
+        call(schedule.add, "night", cron="30 2 * * *", zone="Europe/Berlin"),
+        *(call(mails.claim, worker, seconds(2), "q") for worker in ("w1", "w2", "w3", "w4")),
+        call(mails.fail, 1, 1, "oops"),
+        2,
+        *(call(mails.claim, worker) for worker in ("w1", "w2")),
+        call(mails.finish_and_claim, 6, 4, "w1"),
+        call(schedule.add, "minute", cron="* * * * *", missed="none"),
+        None,
+        call(locks.renew, "two", 1, seconds(20)),
+        call(locks.release, "two", "b"),
+        call(mails.renew, 5, 5, seconds(60)),
+        7,
+        *(call(locks.acquire, "two", claim, count=2, wait=False) for claim in "cdf"),
+        call(locks.once, "daily", timedelta(days=1), "b"),
+        call(mails.fail, 5, 5, "oops"),
+        call(mails.retry, 2),
+        call(mails.drop, 3),
+        call(mails.retry_all, "q"),
+        call(mails.drop_all, "q"),
+        call(mails.set_limits, 1),
+        call(mails.put, Mail("full")),
+        25,
+        *(call(mails.claim, worker) for worker in ("w1", "w2")),
+        call(mails.leave, "w2"),
+        call(mails.finish, 4, 6),
+        300,
+        call(schedule.remove, "interval"),
+        *(call(schedule.jobs.claim, worker) for worker in ("w1", "w2", "w3")),
+    ]
+
+
+def text(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def apply(replica: TypedStateMachine, index: int, elapsed_ms: int, entry: bytes) -> str:
+    """Apply an entry, which may only tell the time. Return its outcome."""
+    replica.advance(index, START_MS + elapsed_ms, elapsed_ms)
+    return text(replica.apply(index, [entry], START_MS + elapsed_ms)[0]) if entry else ""
+
+
+def record() -> dict[str, Any]:
+    """Return a log with its outcomes, a snapshot from its middle, and one from its end."""
+    replica, log, elapsed_ms, middle = TypedStateMachine(Frozen), [], 0, {}
+
+    def append(entry: bytes) -> None:
+        log.append([elapsed_ms, text(entry), apply(replica, len(log) + 1, elapsed_ms, entry)])
+
+    append(replica.upgrade)
+    for step in story():
+        if step is None:
+            middle = {"index": len(log), "snapshot": [*map(text, replica.snapshot())]}
+        elif isinstance(step, bytes):
+            append(step)
+        else:
+            elapsed_ms += 1000 * step
+            append(b"")
+            if entry := replica.next_command(elapsed_ms):
+                append(entry)
+    return {"log": log, **middle, "end": [*map(text, replica.snapshot())]}
+
+
+def restored(chunks: list[str]) -> TypedStateMachine:
+    replica = TypedStateMachine(Frozen)
+    replica.restore([*map(base64.b64decode, chunks)])
+    return replica
+
+
+@FILES
+@pytest.mark.parametrize("start", ["log", "snapshot"])
+def test_a_frozen_log_gives_its_outcomes_and_its_state(path: pathlib.Path, start: str) -> None:
+    frozen = json.loads(path.read_text())
+    replica, done = (
+        (TypedStateMachine(Frozen), 0) if start == "log" else (restored(frozen["snapshot"]), frozen["index"])
+    )
+    for index, (elapsed_ms, entry, outcome) in enumerate(frozen["log"][done:], done + 1):
+        assert apply(replica, index, elapsed_ms, base64.b64decode(entry)) == outcome, f"entry {index}"
+        for part in parts_in(replica.machine).values():
+            part.check()
+    assert replica.digest(lambda _: None) == restored(frozen["end"]).digest(lambda _: None)
+
+
+def test_the_newest_snapshot_has_a_value_in_every_attribute() -> None:
+    parts = parts_in(restored(json.loads(max(DATA.glob("*.json")).read_text())["snapshot"]).machine)
+    for path in ("locks", "mails", "schedule"):
+        assert [name for name in type(parts[path]).__annotations__ if not getattr(parts[path], name)] == []
+
+
+def test_the_parts_give_no_warning_at_a_start() -> None:
+    assert TypedPlugin(Frozen).doubts() == []
+
+
+if __name__ == "__main__":
+    with (DATA / f"{sys.argv[1]}.json").open("x") as file:
+        print(json.dumps(record(), indent=0), file=file)

@@ -1,0 +1,132 @@
+"""Holders of locks and workers as programs of their own, which get signals or block their embedded server."""
+
+from __future__ import annotations
+
+import contextlib
+import pathlib
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+
+import pytest
+
+from tests.support.processes import DEADLINE_S, started, wait_until
+from tests.support.real_servers import three_servers
+from txraft import Machine
+from txraft.client import connect
+from txraft.parts import Jobs, Locks
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+
+class Shop(Machine):
+    mails: Jobs[str]
+    locks: Locks
+
+
+HEAD = f"""
+import asyncio, signal, sys, time
+from datetime import timedelta
+from {__name__} import Shop
+from txraft import serve
+from txraft.client import connect
+shop = connect(Shop, sys.argv[1])
+"""
+
+
+class Site:
+    """Three servers, of which the third is left to a test, and a client."""
+
+    def __init__(self, directory: pathlib.Path, stack: contextlib.ExitStack) -> None:
+        self.servers = three_servers(directory, f"state_machine={__name__}:Shop", port_key="client_port")
+        self.addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in self.servers)
+        self.stack, self._directory = stack, directory
+        for server in self.servers[:2]:
+            server.start(stack)
+        self.shop = stack.enter_context(connect(Shop, self.addresses, DEADLINE_S))
+
+    def run(self, program: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-u", "-c", HEAD + program, self.addresses, str(self.servers[2].directory)]
+        return self.stack.enter_context(started(command, self._directory))
+
+    def wait_for(self, text: str) -> None:
+        wait_until(lambda: text in (self._directory / "output").read_text(), f"a program prints {text!r}")
+
+
+@pytest.fixture
+def site(tmp_path: pathlib.Path) -> Iterator[Site]:
+    with contextlib.ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+HOLDER = """
+with shop.locks.hold("a", lease=timedelta(seconds=3), on_lost=lambda: print("called back")) as lock:
+    signal.raise_signal(signal.SIGSTOP)
+    print("is held:", lock.is_held)
+    signal.pause()
+"""
+
+WORKER = """
+worker = shop.mails.work(lease=timedelta(days=1))
+signals = []
+signal.signal(signal.SIGTERM, lambda *_: signals.append(worker.stop()))
+for job in worker:
+    with job:
+        print("begins", job.payload)
+        while job.payload == "slow" and not signals:
+            time.sleep(0.01)
+"""
+
+
+def test_a_paused_holder_knows_at_once_that_its_lock_is_gone(site: Site) -> None:
+    site.servers[2].start(site.stack)
+    holder = site.run(HOLDER)
+    wait_until(lambda: site.shop.locks.owner("a"), "it holds the lock")
+    with site.shop.locks.hold("a") as lock:
+        holder.send_signal(signal.SIGCONT)
+        site.wait_for("is held: False")
+        site.wait_for("called back")
+        assert lock.token == 2
+
+
+@pytest.mark.parametrize(
+    ("number", "payload", "status", "finished"),
+    [
+        (signal.SIGTERM, "quick", 0, 1),
+        (signal.SIGTERM, "slow", 0, 1),
+        (signal.SIGINT, "quick", -signal.SIGINT, 1),
+        (signal.SIGINT, "slow", -signal.SIGINT, 0),
+    ],
+)
+def test_a_signal_ends_a_worker_and_leaves_no_job_running(
+    site: Site, number: int, payload: str, status: int, finished: int
+) -> None:
+    site.servers[2].start(site.stack)
+    worker, mails = site.run(WORKER), site.shop.mails
+    mails.put(payload, attempts=1)
+    site.wait_for(f"begins {payload}")
+    wait_until(lambda: payload == "slow" or mails.totals().finished, "the worker is idle")
+    worker.send_signal(number)
+    assert worker.wait(DEADLINE_S) == status
+    assert mails.totals().finished == finished
+    assert [(each.waiting, each.running) for each in mails.overview()] == ([] if finished else [(1, 0)])
+
+
+EMBEDDED = """
+async def main():
+    async with serve(sys.argv[2] + "/raft.conf", Shop) as server:
+        async with server.part(Shop.locks).hold("a", lease=timedelta(seconds=15)) as lock:
+            time.sleep(20)
+        print("held to the end")
+asyncio.run(main())
+"""
+
+
+def test_a_lock_is_renewed_at_other_servers_while_the_body_blocks_the_embedded_one(site: Site) -> None:
+    program = site.run(EMBEDDED)
+    wait_until(lambda: site.shop.locks.owner("a"), "it holds the lock")
+    with site.shop.locks.hold("a", timeout=timedelta(seconds=DEADLINE_S)):
+        site.wait_for("held to the end")
+    assert program.wait(DEADLINE_S) == 0
