@@ -80,8 +80,6 @@ def random_script(rng: random.Random) -> bytes:
     parts = rng.sample(lines(PLAIN), rng.randint(1, 5))
     if rng.random() < 0.2:
         parts.insert(rng.randint(0, len(parts)), rng.choice(lines(rng.choice([HEAVY, INTRUDING]))))
-    # After `next` on several tables, the price of the first table as a key depends on addresses. See docs/redis.md.
-    parts.sort(key=lambda part: "t[{}]" not in part)
     return script_of(parts, rng.randint(1, 40))
 
 
@@ -153,13 +151,12 @@ def test_a_script_is_stopped_at_the_same_write_whatever_work_is_left(work: int) 
     assert outcome(script, work=work) == outcome(script, work=work, is_new=True)
 
 
-def test_a_script_whose_price_depends_on_addresses_is_not_repeated() -> None:
-    """A second run could have other work left at the command, and the server would stop."""
-    script = b"for i = 1, 30 do next({unpack({1, 2, 3, 4, 5}, i % 5)}) end local t = {[{}] = 1} "
-    script = (
-        b"for _ = 1, ARGV[1] do end " + script + b"redis.call('incr', 'n') tonumber(('x'):rep(999):rep(999)) return 1"
-    )
-    assert [outcome(script, padding)[1] for padding in range(0, 1000, 5)] == [[1]] * 200
+def test_the_price_of_the_first_table_as_a_key_does_not_depend_on_addresses() -> None:
+    """The script has begun loops over many tables, which Lua then visits in the order of their addresses."""
+    script = b"for _ = 1, ARGV[1] do end for i = 1, 300 do next({unpack({1, 2, 3, 4, 5}, i % 5)}) end "
+    script += b"local t = {[{}] = 1} redis.call('incr', 'n') tonumber(('x'):rep(999):rep(999)) return 1"
+    for padding in range(0, 1000, 50):
+        assert outcome(script, padding) == outcome(script, padding) == outcome(script, padding, is_new=True)
 
 
 def test_garbage_has_its_price_also_in_a_script_that_began_as_a_trial() -> None:

@@ -66,14 +66,23 @@ local function link(t, previous, keys, count)
     successors[t], after[previous] = after, LAST
 end
 
-local function add_object(key)
-    if not objects[1] then
-        -- Loops that have begun keep their order.
-        for t, last in next, last_keys do
-            local is_valid, keys, count = pcall(keys_after, t, last)
-            if is_valid then link(t, last, keys, count) end
+-- Let the loops that have begun keep their order. The tables come in the order of their addresses, so charge only once:
+-- the sum would depend on that order if the hook interrupted `charge`.
+local function link_begun_loops()
+    local work = 0
+    for t, last in next, last_keys do
+        if pcall(next, t, last) then
+            local keys = {}
+            for key in next, t, last do keys[#keys + 1] = key end
+            link(t, last, keys, #keys)
+            work = work + 8 * #keys
         end
     end
+    charge(work)
+end
+
+local function add_object(key)
+    if not objects[1] then link_begun_loops() end
     objects[#objects + 1] = key
     places[key] = #objects
 end
