@@ -15,8 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Usage
 from twisted.internet.task import Clock
 
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.http.gate import read_token
-from txraft.admin.private_files import read_private
+from txraft.admin.private_files import read_private, read_token
 from txraft.config.reading import parse_config
 from txraft.errors import ConfigError
 from txraft.net.client_tls import make_context

@@ -17,10 +17,8 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
-from txraft.admin.http.gate import Gate, read_token
-from txraft.admin.http.service import AdminService, host_names, metrics_service
 from txraft.admin.operations import Operations
-from txraft.admin.private_files import read_private
+from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
 from txraft.config.disk import make_store
 from txraft.config.keys import Config, cluster_id_of
@@ -55,6 +53,7 @@ from txraft.server.service import (
 from txraft.storage.writer import WriterThread
 
 if TYPE_CHECKING:
+    from txraft.admin.http.service import AdminService
     from txraft.net.tls import Credentials, Tls
 
 MIN_CONNECT_S = 0.75
@@ -259,6 +258,9 @@ def make_http(
     """
     if config.http_server_port is None:
         return None, None
+    from txraft.admin.http.gate import Gate
+    from txraft.admin.http.service import AdminService, host_names
+
     (plain or PlainPorts(config)).check("http_bind_ip", config.http_bind_ip, config.http_server_port)
     token = read_token(config.admin_token_file) if config.admin_token_file is not None else None
     names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
@@ -271,6 +273,8 @@ def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[S
     """Return the port and the service of `metrics_port`, or nothing if it is off."""
     if config.metrics_port is None or config.metrics_bind_ip is None:
         return []
+    from txraft.admin.http.service import metrics_service
+
     port = ReservedPort(reactor, config.metrics_bind_ip, config.metrics_port)
     return [port, metrics_service(reactor, operations, port)]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import attrs
 
@@ -17,9 +16,6 @@ from txraft.config.values import Key
 from txraft.errors import CannotStart
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
-
-if TYPE_CHECKING:
-    pass
 
 
 @attrs.frozen

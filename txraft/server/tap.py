@@ -2,7 +2,7 @@
 `twistd raftcore`: its options, and what a server does in a process of its own.
 
 `makeService` has no side effects, because `twistd` may fork after it to run as a daemon. For the same reason, this
-module doesn't import the reactor at the top.
+module doesn't import the reactor at the top. Nor does it import the server there: `without_tls` must come first.
 """
 
 from __future__ import annotations
@@ -33,18 +33,15 @@ from txraft.config.reference import render_reference
 from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.server import logs
-from txraft.server.assembly import Server, make_server
 from txraft.server.open_files import raise_open_files_limit
-from txraft.server.plan import NotYetInDns, Plan, make_plan
-from txraft.server.service import (
-    ServerProcess,
-)
 from txraft.server.signals import Reload, handle_signals, open_log
 from txraft.server.supervision import remove_stale_pid_file
+from txraft.server.without_tls import import_twisted_without_tls
 from txraft.storage.writer import MAX_WAIT_S
 
 if TYPE_CHECKING:
-    pass
+    from txraft.server.assembly import Server
+    from txraft.server.plan import Plan
 
 DNS_WAIT_S = 120.0
 """How long to wait for this server's own name. Kubernetes may remember for 30 s that a name is unknown."""
@@ -92,6 +89,9 @@ class Options(usage.Options):
             sys.exit(0)
         self["config"] = self["config"] or default_file()
         self.overrides += machine_overrides(self["config"], self.overrides)
+        # Without a parent, another program runs this server. The logger of `--logger` is a user's code.
+        if self.parent is not None and not self.parent.get("logger"):
+            import_twisted_without_tls(self["config"], self.overrides)
         try:
             self.plan = self._make_plan(0 if self["check-config"] or self["list-keys"] else DNS_WAIT_S)
         except CannotStart as error:
@@ -107,6 +107,8 @@ class Options(usage.Options):
 
     def _make_plan(self, wait_s: float) -> Plan:
         """Try for `wait_s` while this server's own name isn't in DNS."""
+        from txraft.server.plan import NotYetInDns, make_plan
+
         deadline, has_told = time.monotonic() + wait_s, False
         while True:
             try:
@@ -138,6 +140,8 @@ def check(plan: Plan) -> list[str]:
 
 
 def _make_or_exit(plan: Plan, reactor: Any) -> Server:
+    from txraft.server.assembly import make_server
+
     try:
         return make_server(plan, reactor, MAX_WAIT_S)
     except CannotStart as error:
@@ -151,6 +155,8 @@ def makeService(options: Options) -> IService:
     :raises SystemExit: the server can't be made. See `make_server`.
     """
     from twisted.internet import reactor
+
+    from txraft.server.service import ServerProcess
 
     assert options.plan is not None, "postOptions comes first"
     server = _make_or_exit(options.plan, reactor)

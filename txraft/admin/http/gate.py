@@ -21,7 +21,6 @@ from typing import Any
 import attrs
 from twisted.web.http import Request
 
-from txraft.admin.private_files import read_token as read_token
 from txraft.admin.problems import Forbidden, Unauthorized
 from txraft.net.addresses import is_ip_address, parse_address
 from txraft.net.tcp import certificate_of
