@@ -84,6 +84,41 @@ def test_many_calls_of_one_turn_are_sent_in_groups() -> None:
     assert len(server.requests()) == 1
 
 
+def sequential_client() -> Server:
+    server = Server()
+    server.client.call(Bank.balance, "ann")
+    server.accept()
+    [query] = server.requests()
+    assert not isinstance(query, Hello)
+    server.send(Result(query.id, encode_result(signature_of(Bank.balance), 0)))
+    return server
+
+
+def test_a_program_that_makes_one_call_at_a_time_does_not_wait_for_the_end_of_the_turn() -> None:
+    server = sequential_client()
+    for _ in range(3):
+        server.client.call(Bank.balance, "ann")
+    first = server.requests()
+    server.reactor.advance(0)
+    rest = server.requests()
+    assert (len(first), len(rest)) == (1, 2)
+    # Now the client knows that calls come together.
+    for asked in first + rest:
+        assert not isinstance(asked, Hello)
+        server.send(Result(asked.id, encode_result(signature_of(Bank.balance), 0)))
+    server.client.call(Bank.balance, "ann")
+    assert server.requests() == []
+
+
+def test_a_lone_call_that_cannot_be_sent_fails_after_its_turn() -> None:
+    server = sequential_client()
+    errors: list[Any] = []
+    server.client.call(Bank.balance, "a" * 1000).addErrback(errors.append)
+    assert errors == []
+    server.reactor.advance(0)
+    assert len(errors) == 1
+
+
 def test_a_caller_learns_of_an_error_only_after_its_turn() -> None:
     server = Server()
     server.client.call(Bank.balance, "ann")

@@ -24,6 +24,7 @@ from txraft.kv.server.pipeline import WRITE_BYTES
 from txraft.kv.server.scheduling import Searches
 from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import Steps
+from txraft.kv.store.resp import Raw
 
 
 class OrderTests(SynchronousTestCase):
@@ -125,6 +126,49 @@ class OrderTests(SynchronousTestCase):
         self.assertEqual(client.received(), b"")
         self.assertEqual(server.context.sessions, {})
         self.assertEqual(server.machine.query(b"\x01a"), b"1")
+
+
+class LoneRequestTests(SynchronousTestCase):
+    """A lone request has no batch. Whatever happens while it is at the node, its reply keeps its place."""
+
+    def setUp(self) -> None:
+        self.server = Server(is_immediate=False)
+        self.client = self.server.connect()
+        self.assertEqual(self.client.ask("SET", "a", "1"), b"")
+
+    def assert_replies(self, replies: bytes) -> None:
+        self.server.node.answer()
+        self.assertEqual(self.client.received(), replies)
+        self.assertEqual((self.client.protocol.pending, self.client.protocol.pending_bytes), (0, 0))
+
+    def test_nothing_happens(self) -> None:
+        self.assert_replies(b"+OK\r\n")
+        self.assertEqual(self.server.context.requests, 1)
+
+    def test_a_read_waits_for_it(self) -> None:
+        self.client.ask("GET", "a")
+        self.assertEqual([kind for kind, _ in self.server.node.asked], ["write"])
+        self.assert_replies(b"+OK\r\n$1\r\n1\r\n")
+
+    def test_a_write_and_a_local_reply_follow_it(self) -> None:
+        self.assertEqual(self.client.ask("INCR", "a") + self.client.ask("PING"), b"")
+        self.assert_replies(b"+OK\r\n:2\r\n+PONG\r\n")
+
+    def test_a_message_follows_it(self) -> None:
+        self.client.protocol.push([Raw(b">message")])
+        self.assertEqual(self.client.received(), b"")
+        self.assert_replies(b"+OK\r\n>message")
+
+    def test_its_reply_waits_while_the_client_is_behind(self) -> None:
+        self.client.protocol.pauseProducing()
+        self.assert_replies(b"")
+        self.client.protocol.resumeProducing()
+        self.assert_replies(b"+OK\r\n")
+
+    def test_the_client_is_not_idle(self) -> None:
+        self.client.protocol.idle()
+        self.assert_replies(b"+OK\r\n")
+        self.assertFalse(self.client.transport.disconnecting)
 
 
 class EndTests(SynchronousTestCase):

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
-from txraft.client.blocking import Twins
+from txraft.client.blocking import RECEIVE_BYTES, Twins
 from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
@@ -181,10 +181,18 @@ async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None)
     link.lost(problem)
 
 
-class _Connection(asyncio.Protocol):
+class _Connection(asyncio.BufferedProtocol):
+    """Has a buffer of its own. asyncio would allocate 256 KiB for each reply, at the cost of three system calls."""
+
     def __init__(self, link: Link) -> None:
         self._link = link
-        self.data_received = link.received  # type: ignore[method-assign]
+        self._buffer = memoryview(bytearray(RECEIVE_BYTES))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._link.received(bytes(self._buffer[:nbytes]))
 
     # The transports of uvloop aren't subclasses of asyncio's.
     def connection_made(self, transport: Any) -> None:

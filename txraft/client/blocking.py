@@ -28,7 +28,8 @@ M = TypeVar("M")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-RECEIVE_BYTES = 256 << 10
+RECEIVE_BYTES = 64 << 10
+"""From 128 KiB on, the C library would map and unmap the memory for each `recv`."""
 
 MAX_IDLE = 8
 """So many connections of a client's twins stay open for their next calls."""

@@ -130,6 +130,8 @@ class Driver:
         self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._new_calls = 0
+        # Whether the program has lately made one call at a time.
+        self._is_sequential = False
         # When the protocol object wants to be asked again. Calls have a timer of their own, so this one may stay.
         self._timer: Timer | None = None
         self._timer_at = 0.0
@@ -161,6 +163,12 @@ class Driver:
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
+        if self._is_sequential and len(self._waiting) == 1:
+            # Probably no other call follows in this turn, so this one doesn't wait for its end.
+            self._act()
+            if self._outcomes:
+                self._run_soon()
+            return call_id
         self._run_soon()
         self._new_calls += 1
         if self._new_calls == GROUP_CALLS:
@@ -189,6 +197,7 @@ class Driver:
 
     def _end_turn(self) -> None:
         self._soon = None
+        self._is_sequential = len(self._waiting) == 1
         self.run()
 
     def run(self) -> None:

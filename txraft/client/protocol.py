@@ -560,7 +560,7 @@ class ClientProtocol:
     def _fill(self, connection: _Connection, now: float) -> bytes:
         """Return what to send now: all calls for which there is room."""
         frames: list[bytes] = []
-        if connection.welcome is not None:
+        if connection.welcome is not None and (self._commands or self._queries):
             can_open = self._session is None and not self._is_opening and not connection.welcome.no_commands
             if self._commands and can_open:
                 self._is_opening = True
