@@ -342,3 +342,20 @@ def test_fake_disk_drops_locks_and_handles_at_a_crash(disk):
         disk.pwrite(handle, 0, b"x")
     disk.close(disk.lock("/lock"))
     disk.lock("/lock")
+
+
+@pytest.mark.parametrize("lack", [None, "call", "support"])
+def test_allocate_gives_zeros_also_where_the_system_cannot_reserve_space(tmp_path, monkeypatch, lack):
+    def unsupported(*_):
+        raise OSError(errno.EOPNOTSUPP, "Operation not supported")
+
+    if lack == "call":
+        monkeypatch.delattr(os, "posix_fallocate", raising=False)
+    elif lack == "support":
+        monkeypatch.setattr(os, "posix_fallocate", unsupported, raising=False)
+    files = FileSystem()
+    handle = files.create(str(tmp_path / "file"))
+    files.pwrite(handle, 0, b"abc")
+    files.allocate(handle, 3, 10_000)
+    files.close(handle)
+    assert (tmp_path / "file").read_bytes() == b"abc" + bytes(10_000)

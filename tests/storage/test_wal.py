@@ -87,6 +87,29 @@ class WriteAheadLogTests(SynchronousTestCase):
         # It is ready when this one is half full.
         self.assertLess(self.wal.segments[0].stop_offset, (1 << 21) + 110_000)
 
+    def test_large_records_only_reserve_the_next_segment(self):
+        self.wal = make_wal(disk := FakeDisk(random.Random(1)), segment_bytes=1 << 22)
+        self.wal.create()
+        before = disk.calls.copy()
+        for number in range(1, 31):
+            self.wal.append([run(number, [b"x" * 70_000])])
+            self.wal.prepare()
+        # The records, the first zeros, and the reservation.
+        self.assertEqual(disk.calls - before, {"pwrite": 30 + 2, "fdatasync": 30, "create": 1, "fsync": 1})
+        self.assertEqual(disk.read_file(SPARE), bytes(1 << 22))
+
+    def test_a_reused_segment_gets_real_zeros_also_for_large_records(self):
+        """Reserving space leaves the old records in the file, and recovery would take them for damage."""
+        self.wal = make_wal(disk := FakeDisk(random.Random(1)), segment_bytes=1 << 18)
+        self.wal.create()
+        for number in range(1, 5):
+            self.wal.append([run(number, [b"x" * 70_000])])
+        self.wal.release(4)
+        self.assertIn(b"xxx", disk.read_file(SPARE))
+        self.wal.prepare()
+        self.wal.prepare()
+        self.assertEqual(disk.read_durable(SPARE), bytes(1 << 18))
+
     def test_a_segment_that_is_needed_at_once_costs_few_syncs(self):
         """D14: the next write waits for them, such as the first one after a received snapshot."""
         self.wal = make_wal(FakeDisk(random.Random(1)), segment_bytes=1 << 22)

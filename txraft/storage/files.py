@@ -57,6 +57,9 @@ class IFileSystem(Interface):
     def pwrite(handle: Any, offset: int, data: bytes) -> None:
         """Write all of `data` at `offset`. After a failure, any part of it may be in the file."""
 
+    def allocate(handle: Any, offset: int, length: int) -> None:
+        """Do the same as `pwrite` with zeros, where the file has nothing else. If possible, only reserve the space."""
+
     def fdatasync(handle: Any) -> None:
         """Make the file's bytes and its length durable."""
 
@@ -254,6 +257,13 @@ class FileSystem:
                 offset += len(piece)
                 length -= len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def allocate(self, handle: OpenFile, offset: int, length: int) -> None:
+        # macOS and some file systems lack the call. If the reason is another one, `pwrite` reports it.
+        try:
+            os.posix_fallocate(handle.descriptor, offset, length)
+        except (AttributeError, OSError):
+            self.pwrite(handle, offset, bytes(length))
 
     # Each write calls the next two. `as_storage_error` would cost it four more calls each.
 

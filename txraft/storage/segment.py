@@ -180,11 +180,10 @@ def encode_record(segment: SegmentHeader, offset: int, previous_checksum: int, p
     """Return (the record's bytes, to be written at `offset`; its checksum, which the next record needs)."""
     length = len(payload)
     stored, mask = _without_zero_runs(payload)
-    trailer_at = extent(length) - RECORD_HEADER_BYTES - _TRAILER.size
-    body = stored.ljust(trailer_at, b"\0") + _TRAILER.pack(mask, _END_MARK)
-    checksum = _body_checksum(segment, offset, length, previous_checksum, body)
+    end = _TRAILER.pack(mask, _END_MARK).rjust(extent(length) - RECORD_HEADER_BYTES - length, b"\0")
+    checksum = google_crc32c.extend(_body_checksum(segment, offset, length, previous_checksum, stored), end)
     check = _header_check(segment, offset, length, previous_checksum, checksum)
-    return _RECORD_HEADER.pack(length, check, previous_checksum, checksum) + body, checksum
+    return b"".join((_RECORD_HEADER.pack(length, check, previous_checksum, checksum), stored, end)), checksum
 
 
 def encode_seal(segment: SegmentHeader, offset: int, previous_checksum: int) -> bytes:

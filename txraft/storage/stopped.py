@@ -64,7 +64,8 @@ class ReadOnlyFiles(FileSystem):
     def _refuse(self, *_: object) -> NoReturn:
         raise StorageError("this command can't change files: they are opened read-only")
 
-    create = pwrite = fdatasync = fsync = fsync_directory = rename = unlink = mkdir = _refuse  # type: ignore[assignment]
+    create = pwrite = allocate = rename = unlink = mkdir = _refuse  # type: ignore[assignment]
+    fdatasync = fsync = fsync_directory = _refuse  # type: ignore[assignment]
 
 
 Progress = Callable[[int], None]

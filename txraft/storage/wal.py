@@ -2,7 +2,7 @@
 Write the log: one record, one write and one sync for each flush.
 
 Records overwrite zeros in a file that has its full length already. So a sync needn't write metadata of the file
-system.
+system. While records are large, the space is only reserved, so that the disk doesn't write everything twice.
 
 The next segment is prepared ahead of time as `<log_file>.next.tmp`, a few zeros after each record. When it is needed,
 it gets its header, then its final name. Then the old segment is sealed. `txraft.storage.recovery` says what a crash
@@ -33,6 +33,8 @@ from txraft.storage.segment import SegmentHeader
 _MIN_FILL_BYTES = 1 << 14
 _FILL_SYNC_BYTES = 1 << 18
 _SHORT_BYTES = 1 << 12
+_LARGE_BYTES = 1 << 16
+"""For records of this size, writing zeros first costs more than the metadata that it saves."""
 
 
 @attrs.define
@@ -142,9 +144,10 @@ class WriteAheadLog:
         self._syncs.data(self._handle)
         segment.stop_offset += extent
         self._checksum = checksum
-        segment.last_index = max(segment.last_index, *(run.last_index for run in runs))
+        for run in runs:
+            self._next_index = run.last_index + 1
+            segment.last_index = max(segment.last_index, self._next_index - 1)
         self._last_extent = extent
-        self._next_index = runs[-1].last_index + 1
 
     def _remove_torn_record(self) -> None:
         """Make the end of the log zero again. Otherwise, recovery could take the rest of the record for damage."""
@@ -222,6 +225,17 @@ class WriteAheadLog:
 
         :raises NoSpace: the disk is full. The current segment can still be written.
         """
+        spare = self._spare
+        if spare is not None and spare.synced >= self._segment_bytes:
+            return
+        if (
+            spare is not None
+            and spare.is_new
+            and self._last_extent >= _LARGE_BYTES
+            and spare.filled < self._segment_bytes
+        ):
+            self._files.allocate(spare.handle, spare.filled, self._segment_bytes - spare.filled)
+            spare.filled = self._segment_bytes
         self._fill_spare(self._segment_bytes, max(_MIN_FILL_BYTES, 2 * self._last_extent))
 
     def complete_next(self) -> bool:

@@ -296,6 +296,10 @@ class FakeDisk:
         self._need_room("pwrite", handle.path, offset + len(data) - len(handle.file.cached))
         handle.file.write(offset, self._as_garbled(handle.path, data))
 
+    def allocate(self, handle: FakeHandle, offset: int, length: int) -> None:
+        # As on a real disk, what the file has there stays.
+        self.pwrite(handle, offset, bytes(handle.file.cached[offset : offset + length]).ljust(length, b"\0"))
+
     def _as_garbled(self, path: str, data: bytes) -> bytes:
         if self._garbled is None or not path.startswith(self._garbled[0]):
             return data
