@@ -157,6 +157,21 @@ class ConnectionTests(TestCase):
         self.addCleanup(lambda: client.transport.loseConnection() or server.lost)
         return server, client
 
+    async def test_short_data_leaves_at_once_but_never_overtakes_long_data(self) -> None:
+        server, client = await self.connect()
+        pieces = [os.urandom(size) for size in (1, 1 << 14, 0, (1 << 14) + 1, 5, 1 << 20, 5)]
+        received = []
+        server.dataReceived = received.append
+        client.transport.write(pieces[0])
+        self.assertNotIn(client.transport.transport, reactor.getWriters())
+        for piece in pieces[1:]:
+            client.transport.write(piece)
+        client.transport.loseConnection()
+        client.transport.write(b"too late")
+        await DeferredList([client.lost, server.lost])
+        client.transport.write(b"much too late")
+        self.assertEqual(b"".join(received), b"".join(pieces))
+
     async def test_a_dead_peer_is_noticed_with_tls_too(self) -> None:
         for end in await self.connect():
             handle = end.transport.transport.getHandle()

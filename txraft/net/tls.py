@@ -38,7 +38,7 @@ from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
 from txraft.net.refused import refused_name
-from txraft.net.tcp import TLS_HANDSHAKE, certificate_of
+from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, write_now
 from txraft.util.watched import Watched
 
 __all__ = ["Credentials", "Tls", "client_credentials", "client_endpoints", "read_credentials"]
@@ -51,6 +51,9 @@ PLAIN_S = 2.0
 
 WARN_BEFORE = datetime.timedelta(days=30)
 """A server warns this long before its certificate expires, or later for a short-lived one of another tool."""
+
+_RECORD_BYTES = 1 << 14
+"""TLS puts at most this much data into one record."""
 
 MAX_WAITING = 64
 MAX_WAITING_CLIENTS = 1000
@@ -233,12 +236,30 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
     """A connection with TLS. Twisted's own class delays writes, but ours are combined already."""
 
     factory: _Encrypted
+    transport: Any
     _timeout: IDelayedCall | None = None
 
     def makeConnection(self, transport: Any) -> None:
         self.factory.tls.connections[self] = None
         super().makeConnection(transport)
         self._timeout = self.factory.clock.callLater(self.factory.handshake_s, self._check_handshake)
+
+    def write(self, bytes: bytes) -> None:
+        """Send one record with `write_now`. Twisted handles the rest: long data, the handshake, errors and the end."""
+        if (
+            0 < len(bytes) <= _RECORD_BYTES
+            and self.connected
+            and not (self.disconnecting or self.transport.disconnecting)
+        ):
+            connection = self.getHandle()
+            try:
+                connection.send(bytes)
+            except SSL.Error:
+                pass  # Nothing was sent, and Twisted's attempt ends in the same way.
+            else:
+                write_now(self.transport, connection.bio_read(2 * _RECORD_BYTES))
+                return
+        super().write(bytes)
 
     def _check_handshake(self) -> None:
         if self.getHandle().get_peer_finished() is None:
