@@ -432,7 +432,7 @@ def test_incomplete_messages_of_all_connections_share_a_limit() -> None:
         caller.say(hello_frame(f"x{number}", "s2"))
         caller.say(begun)
         assert two.transport._acceptor is not None
-        held = sum(link.held_bytes for link in two.transport._acceptor.open_links())
+        held = sum(link._splitter.held_bytes for link in two.transport._acceptor.open_links())
         assert held <= MAX_UNFINISHED_MESSAGES * MAX_MESSAGE_BYTES
     assert not server.lost
     assert sum(not caller.lost for caller in callers) == MAX_UNFINISHED_MESSAGES - 1

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 import socket
+import struct
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.error import (
     ConnectError,
     ConnectionDone,
+    ConnectionLost,
     ConnectionRefusedError,
     DNSLookupError,
     NoRouteError,
@@ -22,7 +26,7 @@ from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import TestCase
 
-from txraft.net.tcp import why_not_connected, write_now
+from txraft.net.tcp import tune, why_not_connected, write_now
 
 
 @pytest.mark.parametrize(
@@ -102,3 +106,36 @@ class WriteNow(TestCase):
         transport = StringTransport()
         write_now(transport, b"hello")
         self.assertEqual(transport.value(), b"hello")
+
+
+@pytest.mark.process
+class Reading(TestCase):
+    """A tuned connection reads like Twisted's, but more at a time while much arrives."""
+
+    def setUp(self) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as port:
+            self.theirs = socket.create_connection(port.getsockname())
+            ours, address = port.accept()
+        self.addCleanup(self.theirs.close)
+        self.addCleanup(ours.close)
+        self.transport = Server(ours, Protocol(), address, None, 1, MemoryReactor())
+        tune(self.transport)
+
+    def test_reads_grow_after_a_full_one_and_shrink_after_a_short_one(self) -> None:
+        arrived, asked = iter([100, 1 << 20, 1 << 20, 70_000, 100, 100]), []
+        self.transport.socket = SimpleNamespace(recv=lambda size: asked.append(size) or bytes(min(size, next(arrived))))
+        for _ in range(6):
+            self.assertIsNone(self.transport.doRead())
+        self.assertEqual([size >> 10 for size in asked], [64, 64, 256, 256, 256, 64])
+
+    def test_silence_and_the_end_are_reported_as_twisted_does(self) -> None:
+        self.assertIsNone(self.transport.doRead())
+        self.theirs.close()
+        select.select([self.transport], [], [], 60)
+        self.assertIsInstance(self.transport.doRead(), ConnectionDone)
+
+    def test_so_is_a_reset(self) -> None:
+        self.theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.theirs.close()
+        select.select([self.transport], [], [], 60)
+        self.assertIsInstance(self.transport.doRead(), ConnectionLost)

@@ -1,7 +1,8 @@
 """
 Converts messages and log entries to bytes and back, for the network and the disk. `proto/raft.proto` has the format.
 
-A run of entries is encoded once. Its bytes stay in `run.encoded`, and the log, all peers and the disk share them.
+A run of entries is encoded once. All peers and the disk share its bytes, which stay in `run.encoded` until they are
+written. The encoders of messages return dicts, because protobuf would copy a message of its own into the `Envelope`.
 
 The decoded values don't refer to protobuf messages, because one of these keeps the memory of its whole frame in use.
 Every `decode_*` function raises `ProtocolError` for invalid bytes, and nothing else.
@@ -182,19 +183,19 @@ def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> En
     return EntryRun(first_index, term, kind, parsed.time_ms, commands, parsed.elapsed_ms, bytes(data))
 
 
-def _encode_append_entries(message: AppendEntries) -> raft_pb2.AppendEntries:
-    return raft_pb2.AppendEntries(
-        term=message.term,
-        prev_log_index=message.prev_log_index,
-        prev_log_term=message.prev_log_term,
-        leader_commit=message.leader_commit,
-        round=message.round,
-        runs=[encode_run(run) for run in message.entries.runs],
-        silent_voters=message.silent_voters,
-        checksum=message.checksum,
-        term_checksum=message.term_checksum,
-        elapsed_ms=message.elapsed_ms,
-    )
+def _encode_append_entries(message: AppendEntries) -> dict[str, Any]:
+    return {
+        "term": message.term,
+        "prev_log_index": message.prev_log_index,
+        "prev_log_term": message.prev_log_term,
+        "leader_commit": message.leader_commit,
+        "round": message.round,
+        "runs": map(encode_run, message.entries.runs),
+        "silent_voters": message.silent_voters,
+        "checksum": message.checksum,
+        "term_checksum": message.term_checksum,
+        "elapsed_ms": message.elapsed_ms,
+    }
 
 
 def _decode_runs(encoded: Sequence[bytes], max_bytes: int) -> list[EntryRun]:
@@ -249,12 +250,9 @@ def _decode_refusal(parsed: raft_pb2.PreVoteResponse | raft_pb2.RequestVoteRespo
     return Refusal(reason, refusal.server_id, refusal.last_log_index, refusal.last_log_term)
 
 
-def _encode_propose(message: Propose) -> raft_pb2.Propose:
-    runs = [
-        raft_pb2.CommandRun(kind=kind, data=commands)  # type: ignore[arg-type]  # our IntEnum has the same numbers
-        for kind, commands in message.runs
-    ]
-    return raft_pb2.Propose(term=message.term, stream=message.stream, id=message.id, runs=runs)
+def _encode_propose(message: Propose) -> dict[str, Any]:
+    runs = [{"kind": kind, "data": commands} for kind, commands in message.runs]
+    return {"term": message.term, "stream": message.stream, "id": message.id, "runs": runs}
 
 
 def _decode_propose(parsed: raft_pb2.Propose) -> Propose:
@@ -406,7 +404,7 @@ def decode_snapshot_frame(payload: Payload) -> SnapshotFrame:
 
 def encode_record(runs: Sequence[EntryRun], commit_index: int = 0) -> bytes:
     """Return a record of the write-ahead log, with at least one run."""
-    return raft_pb2.LogRecord(runs=[encode_run(run) for run in runs], commit_index=commit_index).SerializeToString()
+    return raft_pb2.LogRecord(runs=map(encode_run, runs), commit_index=commit_index).SerializeToString()
 
 
 def decode_record(payload: Payload) -> tuple[list[EntryRun], int]:

@@ -36,22 +36,19 @@ class Splitter:
     It holds at most one incomplete frame and one chunk.
 
     :ivar max_frame_bytes: the largest allowed payload. You can change it between two calls of `feed`.
+    :ivar held_bytes: how much of an incomplete frame is in memory.
     """
 
     def __init__(self, max_frame_bytes: int) -> None:
         self.max_frame_bytes = max_frame_bytes
+        self.held_bytes = 0
         self._held = bytearray()
         # How many bytes the next frame needs, as far as known. So a large frame is parsed twice, not once per chunk.
         self._needed_bytes = HEADER_BYTES
 
-    @property
-    def held_bytes(self) -> int:
-        """How much of an incomplete frame is in memory."""
-        return len(self._held)
-
     def drop(self) -> None:
         """Free the memory. The splitter can't be used again."""
-        self._held = bytearray()
+        self._held, self.held_bytes = bytearray(), 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """
@@ -65,6 +62,7 @@ class Splitter:
             return self._split(data)
         held += data
         if len(held) < self._needed_bytes:
+            self.held_bytes = len(held)
             return []
         # Use a new buffer, because a bytearray can't shrink while a memoryview refers to it.
         self._held = bytearray()
@@ -90,7 +88,7 @@ class Splitter:
             payloads.append(payload)
             start = payload_stop
         self._held += view[start:]
-        self._needed_bytes = needed_bytes
+        self._needed_bytes, self.held_bytes = needed_bytes, stop - start
         return payloads
 
     def _length_error(self, length: int) -> FramingError:

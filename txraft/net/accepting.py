@@ -14,7 +14,7 @@ from txraft.formats.framing import frame
 from txraft.net.connections import CONFIRMATION, CONNECTED, NOT_A_MEMBER, Link, LinkLogger
 from txraft.net.handshake import MAX_STRANGERS, Registry, copy_refusal, quoted
 from txraft.net.snapshot_links import MAX_FRAME_BYTES, AcceptSnapshot, SnapshotReception
-from txraft.net.tcp import describe_address
+from txraft.net.tcp import describe_address, write_now
 
 MAX_PENDING_HANDSHAKES = 64
 """How many accepted connections may wait for a handshake at a time."""
@@ -219,6 +219,7 @@ class AcceptedLink(Link):
         self.host = ""
         self.where = ""
         self._reception: SnapshotReception | None = None
+        self._held_bytes = 0
         self._confirmation: IDelayedCall | None = None
 
     def opened(self) -> None:
@@ -253,16 +254,18 @@ class AcceptedLink(Link):
 
     def dataReceived(self, data: bytes) -> None:
         super().dataReceived(data)
-        self._acceptor.holds(self, self.held_bytes)
+        held_bytes = self._splitter.held_bytes
+        if held_bytes or self._held_bytes:
+            self._held_bytes = held_bytes
+            self._acceptor.holds(self, held_bytes)
         # Any data counts, so that a long message on a slow network doesn't look like silence.
-        is_for_messages = self.hello is not None and self.hello.confirms and self._reception is None
-        if self._confirmation is None and self.is_up and is_for_messages:
+        if self._confirmation is None and self.is_up and self.hello and self.hello.confirms and self._reception is None:
             self._confirmation = self.reactor.callLater(CONFIRM_S, self._confirm)
 
     def _confirm(self) -> None:
         self._confirmation = None
         if self.is_up:
-            self.transport.write(frame(CONFIRMATION))
+            write_now(self.transport, frame(CONFIRMATION))
 
     def ended(self, reason: str) -> None:
         if self._confirmation is not None:

@@ -57,6 +57,7 @@ class Link(Protocol):
     After `close`, everything that the peer still sends is ignored.
 
     :ivar hello: what the peer said in the handshake; None until `accept`.
+    :ivar is_up: whether the handshake is complete and nobody has closed the connection.
     :ivar closed: a Deferred that fires when the connection is closed.
     :ivar handshake_s: timeout of the handshake. Set it before the connection is made.
     :ivar has_timed_out: whether there was no handshake in this time.
@@ -68,6 +69,7 @@ class Link(Protocol):
         self.reactor = reactor
         self.closed: Deferred[None] = Deferred()
         self.hello: Hello | None = None
+        self.is_up = False
         self.handshake_s = HANDSHAKE_S
         self.has_timed_out = False
         self._splitter = Splitter(MAX_HELLO_BYTES)
@@ -99,16 +101,6 @@ class Link(Protocol):
     # For owners
 
     @property
-    def held_bytes(self) -> int:
-        """How much of an incomplete frame this connection keeps in memory."""
-        return self._splitter.held_bytes
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the handshake is complete and nobody has closed the connection."""
-        return self.hello is not None and not self._reason
-
-    @property
     def was_stable(self) -> bool:
         """Whether the connection has lasted for `STABLE_S` since its handshake."""
         return self._up_since is not None and self.reactor.seconds() - self._up_since >= STABLE_S
@@ -118,13 +110,13 @@ class Link(Protocol):
         self._cancel_timeout()
         self._splitter.max_frame_bytes = max_frame_bytes
         self._up_since = self.reactor.seconds()
-        self.hello = hello
+        self.hello, self.is_up = hello, not self._reason
 
     def close(self, reason: str) -> None:
         """Close the connection after sending pending data, for at most `CLOSE_S`. `ended` gets the first reason."""
         if self._reason:
             return
-        self._reason = reason
+        self._reason, self.is_up = reason, False
         self._splitter.drop()
         self._cancel_timeout()
         self._timeout = self.reactor.callLater(CLOSE_S, self.transport.abortConnection)
@@ -165,14 +157,12 @@ class Link(Protocol):
 
     def cut(self, reason: str) -> None:
         """Close the connection at once. Pending data is lost."""
-        self._reason = self._reason or reason
+        self._reason, self.is_up = self._reason or reason, False
         self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._cancel_timeout()
-        # Set the reason even if the peer closed the connection, so that `is_up` is False for anything that still has
-        # this link.
-        self._reason = self._reason or why_lost(reason, self.transport)
+        self._reason, self.is_up = self._reason or why_lost(reason, self.transport), False
         self.ended(self._reason)
         self.closed.callback(None)
 

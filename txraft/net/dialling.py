@@ -185,9 +185,8 @@ class DialledLink(Link):
             raise ProtocolError("the peer sent data on a connection that it may only read")
         self._silent_checks = None
 
-    def _expect_confirmation(self) -> None:
-        self._silent_checks = self._silent_checks or 0
-        if self._check is None and self.hello is not None and self.hello.confirms:
+    def _check_later(self) -> None:
+        if self.hello is not None and self.hello.confirms:
             self._check = self.reactor.callLater(SILENCE_S / SILENCE_CHECKS, self._check_silence)
 
     def _check_silence(self) -> None:
@@ -198,7 +197,7 @@ class DialledLink(Link):
         if self._silent_checks > SILENCE_CHECKS:
             self.cut(f"no answer for {SILENCE_S:g} s")
         else:
-            self._expect_confirmation()
+            self._check_later()
 
     def ended(self, reason: str) -> None:
         if self._check is not None:
@@ -220,7 +219,9 @@ class DialledLink(Link):
             return
         frames, self._frames = self._frames, []
         write_now(self.transport, b"".join(frames))
-        self._expect_confirmation()
+        self._silent_checks = self._silent_checks or 0
+        if self._check is None:
+            self._check_later()
         # If Twisted hasn't paused us, its buffer holds little (64 KiB), and Twisted won't tell when that is sent.
         if not self._paused:
             self._pending_bytes = 0

@@ -20,6 +20,7 @@ from twisted.internet.interfaces import (
     ISystemHandle,
     ITCPTransport,
 )
+from twisted.internet.main import CONNECTION_DONE, CONNECTION_LOST
 from twisted.internet.protocol import Factory
 from twisted.internet.tcp import Connection
 from twisted.python.failure import Failure
@@ -29,6 +30,9 @@ from txraft.net.addresses import format_address
 MIN_WAIT_S = 0.001
 """`Pace` ignores shorter waits, as the clock isn't more precise."""
 
+READ_BYTES = 1 << 16
+LONG_READ_BYTES = 1 << 18
+"""A connection reads this much at a time if its last read had at least `READ_BYTES`."""
 
 TLS_HANDSHAKE = b"\x16"
 """The first byte of a connection with TLS. No protocol of txraft begins with it."""
@@ -47,7 +51,7 @@ _TLS_ERRORS = (
 
 def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
     """
-    Send small messages at once, and detect a dead peer. Other transports than TCP stay unchanged.
+    Send small messages at once, read large ones in few turns, and detect a dead peer. This changes only TCP transports.
 
     :param silence_s: close the connection if the peer's system has answered nothing for about so many seconds. The
         system's own limits are 15 minutes while data is being sent, and 2 hours while nothing is.
@@ -70,6 +74,35 @@ def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
     for name, value in options.items():
         if handle is not None and hasattr(socket, name):
             handle.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    # An aborted connection has a `doRead` of its own already.
+    if handle is not None and isinstance(transport, Connection) and "doRead" not in vars(transport):
+        vars(transport)["doRead"] = _reader(transport)
+
+
+def _reader(connection: Any) -> Callable[[], Exception | None]:
+    """
+    Return a function like Twisted's `doRead`, which reads more at a time while much arrives.
+
+    Each read takes a turn of the reactor, and so ends a batch. A larger `bufferSize` would also delay back-pressure,
+    and each short message would pay for allocating it.
+    """
+    size = READ_BYTES
+
+    def read() -> Exception | None:
+        nonlocal size
+        try:
+            data = connection.socket.recv(size)
+        except BlockingIOError:
+            return None
+        except OSError:
+            return CONNECTION_LOST
+        if not data:
+            return CONNECTION_DONE
+        size = LONG_READ_BYTES if len(data) >= READ_BYTES else READ_BYTES
+        connection.protocol.dataReceived(data)
+        return None
+
+    return read
 
 
 def _tcp_socket(transport: Any) -> socket.socket | None:
@@ -140,18 +173,17 @@ def write_now(transport: Any, data: bytes) -> None:
     calls and one more turn of the reactor. Twisted still sends what the socket doesn't take now, and all data if the
     transport isn't plain TCP.
     """
-    if isinstance(transport, Connection) and transport.connected and not transport.TLS and _is_empty(transport):
-        sent = transport.writeSomeData(data)
-        # If the connection is lost, `sent` is an exception. `write` below then handles the loss as Twisted expects.
-        if isinstance(sent, int) and sent > 0:
-            data = data[sent:]
+    # These attributes aren't public. If Twisted removes `_tempDataLen`, every write goes the usual way.
+    is_idle = isinstance(transport, Connection) and getattr(transport, "_tempDataLen", 1) == 0
+    if is_idle and transport.connected and not transport.dataBuffer and not transport.TLS:
+        try:
+            sent = transport.socket.send(data)
+        except OSError:
+            # The socket is full, or the connection is lost. Twisted finds that out again, and handles it.
+            sent = 0
+        data = data[sent:]
     if data:
         transport.write(data)
-
-
-def _is_empty(transport: Any) -> bool:
-    # These attributes aren't public. If Twisted removes `_tempDataLen`, every write goes the usual way.
-    return not transport.dataBuffer and getattr(transport, "_tempDataLen", 1) == 0
 
 
 def why_not_connected(error: BaseException | None) -> str:
