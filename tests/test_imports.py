@@ -178,6 +178,16 @@ class ImportTests(SynchronousTestCase):
         """T09"""
         self.assertEqual({name: found for name, tree, _ in modules() if (found := forbidden(tree))}, {})
 
+    def test_no_test_file_imports_another(self) -> None:
+        """What tests share belongs in tests/support."""
+        found = [
+            f"{path.relative_to(ROOT)}: {name}"
+            for path in sorted(ROOT.glob("tests/**/*.py"))
+            for name in imported(ast.parse(path.read_text()))
+            if any(part.startswith("test_") for part in name.split("."))
+        ]
+        self.assertEqual(found, [])
+
     def test_twisted_plugins_stays_a_directory_without_init(self) -> None:
         self.assertEqual([*ROOT.glob("twisted/__init__.py"), *ROOT.glob("twisted/plugins/__init__.py")], [])
 
