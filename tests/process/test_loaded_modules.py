@@ -27,7 +27,7 @@ atexit.register(tell)
 {RUN}
 """
 NEEDLESS = """
-OpenSSL cryptography service_identity bcrypt lupa treq shtab twisted.conch twisted.web.client
+OpenSSL cryptography service_identity bcrypt lupa prometheus_client treq shtab twisted.conch twisted.web.client
 txraft.admin.manhole txraft.client txraft.net.tls txraft.parts txraft.testing txraft.typed
 """
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from typing import Any
-
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from typing import TYPE_CHECKING, Any
 
 from txraft.admin.problems import BadRequest, NotFound
 from txraft.errors import UpgradePending
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
 
 Answer = dict[str, Any]
 
@@ -90,6 +91,8 @@ class Coordination:
 
     def collect(self) -> Iterator[Metric]:
         """Called by `prometheus_client`."""
+        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
         if not (self._parts("Jobs") or self._parts("Locks")):
             return
         labels = ["part", "queue"]

@@ -6,9 +6,10 @@ Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
@@ -23,7 +24,6 @@ from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.monitoring.health import Health
-from txraft.monitoring.metrics import Metrics
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
@@ -33,6 +33,9 @@ from txraft.node.snapshots import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
+
+if TYPE_CHECKING:
+    from txraft.monitoring.metrics import Metrics
 
 Answer = dict[str, Any]
 
@@ -79,9 +82,8 @@ class Operations:
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
-        self.metrics = Metrics(self.health, certificate_end_s)
+        self._certificate_end_s = certificate_end_s
         self.coordination = Coordination(node)
-        self.metrics.registry.register(self.coordination)
         self._warnings = warnings
         self._refused_names = refused_names
         self._read_command = read_command
@@ -91,6 +93,15 @@ class Operations:
         self._began = seconds()
 
     # -- look
+
+    @functools.cached_property
+    def metrics(self) -> Metrics:
+        """The metrics of this server. A server that is never scraped doesn't import `prometheus_client`."""
+        from txraft.monitoring.metrics import Metrics
+
+        metrics = Metrics(self.health, self._certificate_end_s)
+        metrics.registry.register(self.coordination)
+        return metrics
 
     def status(self) -> Answer:
         """Return the fields of `NodeStatus`, `verdict`, `incarnation`, `uptime_s` and `refused_names`."""

@@ -36,6 +36,7 @@ _NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
 class Metrics:
     """Collects the metrics of one server."""
 
+    content_type = CONTENT_TYPE
     _log = Logger()
 
     def __init__(self, health: Health, certificate_end_s: Callable[[], float] | None = None) -> None:

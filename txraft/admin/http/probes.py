@@ -10,7 +10,6 @@ from twisted.web.http import Request
 
 from txraft.admin.http.endpoints import Endpoint, Response, text_problem, text_response
 from txraft.admin.operations import Operations
-from txraft.monitoring.metrics import CONTENT_TYPE
 
 
 def probe_endpoints(operations: Operations) -> list[Endpoint]:
@@ -26,7 +25,7 @@ def probe_endpoints(operations: Operations) -> list[Endpoint]:
         return text_response(why_not, 503) if why_not else text_response("ok")
 
     def metrics(request: Request) -> Response:
-        return Response(200, CONTENT_TYPE, operations.metrics.render())
+        return Response(200, operations.metrics.content_type, operations.metrics.render())
 
     return [
         Endpoint("GET", "/livez", live, text_problem, is_open=True),
