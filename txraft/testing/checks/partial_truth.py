@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.internet.defer import Deferred
-from zope.interface import implementer
+from twisted.python.components import proxyForInterface
 
 from txraft.seams import IPartialSnapshot, Snapshot
 from txraft.testing.checks.machine_truth import Record
@@ -76,8 +76,7 @@ class Receptions:
         self._record.received[key] = max(self._record.received.get(key, 0), stop)
 
 
-@implementer(IPartialSnapshot)
-class TruePartial:
+class TruePartial(proxyForInterface(IPartialSnapshot, "_partial")):  # type: ignore[misc]
     """Wraps a partial snapshot, and reports what is added to it."""
 
     def __init__(self, receptions: Receptions, partial: Any, offer: Snapshot) -> None:
@@ -85,11 +84,6 @@ class TruePartial:
         self._partial = partial
         self._offer = offer
         self.is_open = True
-
-    @property
-    def offset(self) -> int:
-        offset: int = self._partial.offset
-        return offset
 
     def append(self, offset: int, data: bytes) -> Deferred[int]:
         self._receptions.add(self, self._offer, offset + len(data))

@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
+import msgspec
 
 from txraft.interfaces import IPreparedRestore
 from txraft.testing.checks.machine_truth import START, Position
@@ -56,18 +57,6 @@ class Step:
     digest: str
     questions: tuple[tuple[bytes, str], ...]
 
-    def to_json(self) -> list[Any]:
-        questions = [(_text(request), answer) for request, answer in self.questions]
-        what = _text(self.what) if isinstance(self.what, bytes) else self.what
-        return [self.position, self.time_ms, what, self.result, self.digest, questions]
-
-    @classmethod
-    def from_json(cls, fields: Sequence[Any]) -> Step:
-        position, time_ms, what, result, digest, questions = fields
-        asked = tuple((_bytes(request), answer) for request, answer in questions)
-        what = _bytes(what) if isinstance(what, str) else what
-        return cls(tuple(position), time_ms, what, result, digest, asked)
-
 
 @attrs.frozen
 class Difference:
@@ -78,22 +67,6 @@ class Difference:
     found: str = ""
     chunks: Chunks = ()
     question: int = 0
-
-    def to_json(self) -> list[Any]:
-        return [self.position, self.what, self.found, list(map(_text, self.chunks)), self.question]
-
-    @classmethod
-    def from_json(cls, fields: Sequence[Any]) -> Difference:
-        position, what, found, chunks, question = fields
-        return cls(tuple(position), what, found, tuple(map(_bytes, chunks)), question)
-
-
-def _text(data: bytes) -> str:
-    return data.decode("latin-1")
-
-
-def _bytes(text: str) -> bytes:
-    return text.encode("latin-1")
 
 
 def digest_of(chunks: Chunks) -> str:
@@ -220,7 +193,7 @@ def check_in_other_processes(machine: str, options: Mapping[str, str], chronicle
     :param options: the machine's settings in raft.conf.
     :raises StateDiverged: a process got a different result.
     """
-    steps = [step.to_json() for step in steps_of(chronicle)]
+    steps = msgspec.to_builtins(steps_of(chronicle))
     order = json.dumps({"machine": machine, "options": dict(options), "path": sys.path, "steps": steps})
     processes = [_process(hash_seed) for hash_seed in ZONES]
     for process in processes:
@@ -259,8 +232,8 @@ class _Process:
         line = self._process.stdout.readline()
         if not line:
             raise RuntimeError(f"the process with PYTHONHASHSEED={self.hash_seed} has ended, status {self._end()}")
-        fields = json.loads(line)
-        return None if fields is None else Difference.from_json(fields)
+        difference: Difference | None = msgspec.convert(json.loads(line), Difference | None)
+        return difference
 
     def _end(self) -> int:
         with contextlib.suppress(OSError):
@@ -290,5 +263,5 @@ def obey() -> None:
         order = json.loads(line)
         sys.path[:] = order["path"]
         machine = find_state_machine(order["machine"]).build(order["options"])
-        difference = first_difference(machine, [Step.from_json(fields) for fields in order["steps"]])
-        print(json.dumps(difference and difference.to_json()), file=answers, flush=True)
+        difference = first_difference(machine, msgspec.convert(order["steps"], list[Step]))
+        print(json.dumps(msgspec.to_builtins(difference)), file=answers, flush=True)

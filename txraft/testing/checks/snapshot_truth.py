@@ -6,10 +6,11 @@ import re
 from collections.abc import Mapping, Sequence
 
 from twisted.internet.defer import Deferred
+from twisted.python.components import proxyForInterface
 from zope.interface import implementer
 
 from txraft.core.snapshot import SnapshotMeta
-from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.snapshot_file import BadSnapshot, Decoder
 from txraft.testing.checks.machine_truth import Record
 from txraft.testing.checks.partial_truth import Receptions
@@ -38,8 +39,8 @@ def _decode(data: bytes) -> tuple[Snapshot, list[bytes], list[bytes]]:
     return Snapshot(decoder.meta, len(data), trailer.digest), [*decoder.sessions], chunks
 
 
-@implementer(ISnapshotStore, ISnapshotArchive)
-class TrueSnapshots:
+@implementer(ISnapshotArchive)
+class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignore[misc]
     """
     Wraps a snapshot store, and checks that its snapshots are durable, complete, and match the log.
 
@@ -60,11 +61,6 @@ class TrueSnapshots:
         self._received: set[SnapshotMeta] = set()
         self._failed = disk.failed["unlink"] + disk.failed["readdir"]
         self._receptions = Receptions(server_id, disk, record, DIRECTORY)
-
-    @property
-    def problem(self) -> str:
-        problem: str = self._store.problem
-        return problem
 
     # -- checks
 
@@ -156,14 +152,6 @@ class TrueSnapshots:
         self._require(is_right, "a snapshot's membership differs from the log's", meta, index)
         writer: ISnapshotWriter = self._store.begin(meta)
         return writer
-
-    def open(self, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
-        opened: Deferred[ISnapshotReader] = self._store.open(snapshot)
-        return opened
-
-    def check(self, snapshot: Snapshot) -> Deferred[bool]:
-        checked: Deferred[bool] = self._store.check(snapshot)
-        return checked
 
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
         aside: Deferred[ISnapshotStore] = ISnapshotArchive(self._store).set_aside(name, index)

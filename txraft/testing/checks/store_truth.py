@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from twisted.internet.defer import Deferred
-from zope.interface import implementer
+from twisted.python.components import proxyForInterface
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.seams import ILogStore, Recovered, StorageStatus
+from txraft.seams import ILogStore, Recovered
 from txraft.testing.checks.compaction import Forgetting
 from txraft.testing.checks.invariants import broken
 from txraft.testing.checks.machine_truth import Record
@@ -22,9 +22,11 @@ from txraft.testing.checks.snapshot_truth import TrueSnapshots
 from txraft.testing.world.server import Server
 
 
-@implementer(ILogStore)
-class TrueStore:
+class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
     """Wraps a log store, and checks it. `terms` has the term of the durable entry at each index."""
+
+    snapshots: Any = None
+    """Not the wrapped store's own, but a `TrueSnapshots` around it."""
 
     def __init__(self, store: ILogStore, server: Server, record: Record) -> None:
         self._store = store
@@ -35,9 +37,7 @@ class TrueStore:
         self._released_index = 0
         self._is_closing = False
         self._rows = record.rows
-        self.snapshots: Any = TrueSnapshots(
-            store.snapshots, server.server_id, server.disk, record, self._configurations
-        )
+        self.snapshots = TrueSnapshots(store.snapshots, server.server_id, server.disk, record, self._configurations)
         self._segments = TrueSegments(server.disk, record.require)
         self._sessions = TrueSessions(server, record)
         self._forgetting = Forgetting(server, self._sizes, record.rows)
@@ -77,35 +77,12 @@ class TrueStore:
         done: Deferred[None] = self._store.compact(first_index)
         return done.addCallback(given_up)
 
-    @property
-    def full(self) -> str:
-        full: str = self._store.full
-        return full
-
-    def wait(self) -> None:
-        self._store.wait()
-
-    def find_room(self) -> None:
-        self._store.find_room()
-
-    def bar(self, reason: str) -> Deferred[None]:
-        done: Deferred[None] = self._store.bar(reason)
-        return done
-
-    def restore_files(self) -> Deferred[bool]:
-        done: Deferred[bool] = self._store.restore_files()
-        return done
-
     def reset(self, meta: SnapshotMeta) -> Deferred[None]:
         self.terms.clear()
         self._configurations.clear()
         self._note_membership(meta)
         self._released_index = meta.last_index
         done: Deferred[None] = self._store.reset(meta)
-        return done
-
-    def join(self, cluster_id: str) -> Deferred[None]:
-        done: Deferred[None] = self._store.join(cluster_id)
         return done
 
     def _replay(self, runs: Sequence[EntryRun]) -> None:
@@ -131,10 +108,6 @@ class TrueStore:
         kept = self.snapshots.kept()
         self._forgetting.check(raft, kept[0].meta.last_index if kept else 0)
         self._sessions.check(raft)
-
-    def status(self) -> StorageStatus:
-        status: StorageStatus = self._store.status()
-        return status
 
     def close(self) -> Deferred[None]:
         self._is_closing = True

@@ -384,10 +384,6 @@ class SimulatedTransport:
         """Return the address that this process uses for a server."""
         return self._registry.address(server_id)
 
-    def knows(self, identity: Identity) -> bool:
-        """Return whether this process has completed a handshake with this server and data directory."""
-        return self._registry.incarnations.get(identity.server_id) == identity.incarnation
-
     def keeps_link_to(self, server_id: str) -> bool:
         """Return whether the node wants a link to this server."""
         return server_id in self._registry.contacts
