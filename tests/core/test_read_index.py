@@ -7,6 +7,20 @@ import pytest
 from tests.support.core_text import answer, append_entries, flush, make_leader, make_server, sent
 from txraft.core.errors import NotLeading
 from txraft.core.messages import AppendEntriesResponse
+from txraft.core.raft import Raft
+
+
+def after_a_round(voters: str, quick: str) -> Raft:
+    """Return a leader whose first round was just confirmed by the servers in `quick`."""
+    leader = make_leader(voters=voters)
+    for voter in voters.split(",")[1:]:
+        answer(leader, voter, 2)
+    leader.request_read(1)
+    flush(leader)
+    for voter in quick:
+        answer(leader, voter, 2, round=1)
+    assert leader.ready().reads == [(1, 2)]
+    return leader
 
 
 class TestReads:
@@ -60,7 +74,33 @@ class TestReads:
         answer(leader, "2", 2, round=1)
         ready = leader.ready()
         assert ready.reads == [(1, 2)]
-        assert [(receiver, message.round) for receiver, message in ready.messages] == [("2", 2), ("3", 2)]
+        assert [(receiver, message.round) for receiver, message in ready.messages] == [("2", 2)]
+
+    def test_later_rounds_of_a_tick_ask_only_the_quickest_quorum(self):
+        leader = after_a_round("1,2,3,4,5", quick="53")
+        leader.request_read(2)
+        assert [receiver for receiver, _ in flush(leader)] == ["3", "5"]
+        answer(leader, "3", 2, round=2)
+        assert leader.ready().reads == []
+        answer(leader, "5", 2, round=2)
+        assert leader.ready().reads == [(2, 2)]
+
+    def test_the_first_round_after_a_tick_asks_all(self):
+        leader = after_a_round("1,2,3", quick="3")
+        leader.tick()
+        leader.request_read(2)
+        assert [receiver for receiver, _ in flush(leader)] == ["2", "3"]
+
+    def test_the_next_tick_asks_the_others_once_if_the_quickest_is_silent(self):
+        leader = after_a_round("1,2,3", quick="3")
+        leader.request_read(2)
+        flush(leader)
+        leader.tick()
+        assert [(receiver, message.round) for receiver, message in flush(leader)] == [("2", 2), ("3", 2)]
+        leader.tick()
+        assert flush(leader) == []
+        answer(leader, "2", 2, round=2)
+        assert leader.ready().reads == [(2, 2)]
 
     def test_reads_are_dropped_when_the_leader_steps_down(self):
         """C01, C12."""

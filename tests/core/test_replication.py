@@ -33,6 +33,18 @@ def refuse(leader, sender: str, prev: int, hint: str, match_index: int = 0) -> N
 
 
 class TestFollower:
+    @pytest.mark.parametrize(
+        ("ticks", "leader_commit", "round_", "answers"), [(0, 2, 0, 0), (1, 2, 0, 1), (0, 1, 0, 1), (0, 2, 1, 1)]
+    )
+    def test_only_the_notice_of_a_commit_right_after_an_answer_gets_none(self, ticks, leader_commit, round_, answers):
+        follower = make_server(term=1)
+        follower.step("2", append_entries(1, "1@1", "1:a", leader_commit=1))
+        assert sent(follower)[-1].endswith("match_index=2")
+        for _ in range(ticks):
+            follower.tick()
+        follower.step("2", append_entries(1, "2@1", leader_commit=leader_commit, round=round_))
+        assert (len(sent(follower)), follower.commit_index) == (answers, leader_commit)
+
     def test_late_duplicate_append_keeps_acknowledged_entries(self):
         """R08, R04."""
         follower = make_server(term=1, voters="", log="1:a 1:b 1:c")
@@ -138,6 +150,18 @@ class TestFollower:
 
 
 class TestLeader:
+    def test_a_peer_learns_of_an_awaited_commit_although_it_awaits_a_later_one_too(self):
+        leader = make_leader()
+        answer(leader, "2", 2)
+        answer(leader, "3", 2)
+        for command in (b"a", b"b"):
+            leader.leader().await_commit("3", propose(leader, [command]))
+        flush(leader)
+        for index in (3, 4):
+            answer(leader, "2", index)
+            assert [(receiver, message.leader_commit) for receiver, message in flush(leader)] == [("3", index)]
+        assert flush(leader) == []
+
     def test_a_new_leader_sends_a_no_op_at_once(self):
         """R16, original 3 and 18."""
         leader = make_leader()

@@ -423,9 +423,8 @@ class Reconfiguration:
     def advance(self, leader: Leader) -> None:
         """Begin the next step of a change, if the one before is committed."""
         raft = self._raft
-        membership = raft.membership
-        is_changing = membership.outgoing or membership.next_voters
-        if not is_changing and membership.is_voter(raft.server_id):
+        membership = raft.memberships.current
+        if not (membership.outgoing or membership.next_voters) and raft.server_id in membership.voters:
             return
         if raft.commit_index < raft.memberships.current_index or raft.log.term(raft.commit_index) != raft.term:
             return

@@ -52,9 +52,11 @@ class Follower(Role):
         """The voters that the leader doesn't hear. Only for operators."""
         self._answered_index = 0
         self._must_answer = False
+        self._has_just_answered = False
+        """Whether an answer has left since the last tick."""
 
     def tick(self) -> None:
-        raft = self.raft
+        raft, self._has_just_answered = self.raft, False
         if self.leader_id is None and raft.voted_for and raft.hard_state != raft.durable_state:
             # The vote isn't on a slow disk yet. The candidate can still win with it.
             return
@@ -114,7 +116,7 @@ class Follower(Role):
         raft = self.raft
         if self.leader_id not in (None, sender):
             raise self.two_leaders(self.leader_id, sender, message)
-        if message.entries and message.entries.runs[-1].term > message.term:
+        if message.entries.runs and message.entries.runs[-1].term > message.term:
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
         self.silent_voters = message.silent_voters
@@ -126,7 +128,7 @@ class Follower(Role):
         if not raft.log.matches(message.prev_log_index, message.prev_log_term):
             self._refuse(sender, message)
             return
-        changed = raft.merge(message.entries)
+        changed = bool(message.entries.runs) and raft.merge(message.entries)
         # Claim only what this message proved. Our entries beyond it may be a deposed leader's.
         proved_index = message.entries.last_index
         compare_checksum(raft, proved_index, message.checksum)
@@ -134,9 +136,11 @@ class Follower(Role):
         if proved_index == raft.log.last_index:
             # With other entries after those, this leader's time could be ahead of them. See `Raft.elapsed_ms`.
             raft.elapsed_ms = message.elapsed_ms
+        # The leader only tells of a commit that this server's clients wait for, and has just had an answer.
+        is_notice = self._has_just_answered and not message.entries.runs and message.leader_commit > raft.commit_index
         raft.commit_to(min(message.leader_commit, proved_index))
         # New entries are acknowledged when they are durable. Without new entries the answer leaves now.
-        self._must_answer |= not changed
+        self._must_answer |= not changed and not is_notice
 
     def prove(self, index: int) -> None:
         """Note, and tell the leader, that the logs are equal up to `index`, where an installed snapshot ends."""
@@ -178,7 +182,7 @@ class Follower(Role):
         match_index = self._match_index
         if self.leader_id is None or not (self._must_answer or match_index > self._answered_index):
             return
-        self._must_answer = False
+        self._must_answer, self._has_just_answered = False, True
         self._answered_index = match_index
         raft = self.raft
         answer = AppendEntriesResponse(

@@ -6,6 +6,7 @@ Sources: Raft paper §5.3, §5.4 and §8; thesis §6.2 (stepping down) and §6.4
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
@@ -61,6 +62,8 @@ class Leader(Role):
         self._check_elapsed_ticks = 0
         self._heartbeat_elapsed_ticks = 0
         self._heartbeat_due = True
+        self._quick: Sequence[str] = ()
+        """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
 
     def begin(self) -> None:
         # After a restart, this server may not have heard how much more time has passed.
@@ -109,6 +112,8 @@ class Leader(Role):
             progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
+        self._heartbeat_due |= bool(self._quick) and self.reads.is_under_way
+        self._quick = ()
         self._heartbeat_elapsed_ticks += 1
         if self._heartbeat_elapsed_ticks >= settings.heartbeat_ticks:
             self._heartbeat_elapsed_ticks = 0
@@ -160,7 +165,7 @@ class Leader(Role):
     def await_commit(self, server_id: str, index: int) -> None:
         """Tell a peer at once when the entry at `index` is committed, and not with the next heartbeat."""
         if server_id in self.progress:
-            self.progress[server_id].awaited_index = index
+            self.progress[server_id].awaited += (index,)
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """Answer, and replicate to a server that has missed its removal, so that it learns of it."""
@@ -227,33 +232,50 @@ class Leader(Role):
         self._confirm_reads()
         # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
         # answered clients (thesis §6.4).
+        asked: Sequence[str] = ()
         if self.reads.is_due and raft.log.term(raft.commit_index) == raft.term:
-            self.reads.begin_round(raft.commit_index)
-            self._heartbeat_due = True
-            # A single server is its own quorum.
-            self._confirm_reads()
+            asked = self._begin_round()
         if self._heartbeat_due:
             self.silent_voters = self._find_silent_voters()
         for server_id, progress in self.progress.items():
-            self._replicate(server_id, progress)
+            self._replicate(server_id, progress, self._heartbeat_due or server_id in asked)
         self._heartbeat_due = False
-        self.reconfiguration.advance_transfer(self.progress)
+        if self.reconfiguration.transfer_to is not None:
+            self.reconfiguration.advance_transfer(self.progress)
 
     def _find_silent_voters(self) -> tuple[str, ...]:
         timeout = self.raft.settings.max_election_ticks
         silent = [server_id for server_id, progress in self.progress.items() if progress.silent_ticks >= timeout]
         return tuple(sorted(filter(self.raft.membership.is_voter, silent))) if silent else ()
 
-    def _confirm_reads(self) -> None:
-        raft = self.raft
-        if self.reads.is_under_way:
-            raft.confirmed_reads += self.reads.confirmed(committed_index(raft.membership, self._confirmed_round))
+    def _begin_round(self) -> Sequence[str]:
+        """
+        Begin to confirm the waiting reads. Return the peers to ask, unless a heartbeat asks all.
 
-    def _replicate(self, server_id: str, progress: Progress) -> None:
+        The first round after a tick or a commit asks all. Later ones only ask the quorum that was quickest, which
+        spares the other servers. If one of that quorum doesn't answer, the next tick asks the rest.
+        """
+        # A follower that has asked for the read index can only apply up to there if it is told of that commit.
+        self._heartbeat_due |= not self._quick or self.raft.commit_index > self.reads.read_index
+        self.reads.begin_round(self.raft.commit_index)
+        if len(self.raft.memberships.current.voters) == 1:
+            # A single server is its own quorum.
+            self._confirm_reads()
+        return self._quick
+
+    def _confirm_reads(self) -> None:
+        raft, reads = self.raft, self.reads
+        if reads.is_under_way and (done := reads.confirmed(committed_index(raft.membership, self._confirmed_round))):
+            raft.confirmed_reads += done
+            self._quick = self._quick or [
+                server_id for server_id, progress in self.progress.items() if progress.confirmed_round == reads.round
+            ]
+
+    def _replicate(self, server_id: str, progress: Progress, must_send: bool) -> None:
         log, max_inflight_bytes = self.raft.log, self.raft.settings.max_inflight_bytes
         if progress.next_index <= log.base_index:
             self.snapshots.need(server_id)
-            if self._heartbeat_due:
+            if must_send:
                 # The entry before `next_index` is no longer in the log, so its term is unknown. All logs are equal at
                 # index 0, so a heartbeat can refer to that.
                 self._send_append(server_id, progress, LogSlice(1))
@@ -264,8 +286,8 @@ class Leader(Role):
             has_sent = True
             if progress.state is ReplicationState.PROBE:
                 return
-        is_commit_awaited = 0 < progress.awaited_index <= self.raft.commit_index
-        if (self._heartbeat_due or is_commit_awaited) and not has_sent:
+        is_commit_awaited = progress.awaited and progress.awaited[0] <= self.raft.commit_index
+        if (must_send or is_commit_awaited) and not has_sent:
             self._send_append(server_id, progress, LogSlice(progress.next_index))
 
     def _entries_for(self, progress: Progress) -> LogSlice:
@@ -278,9 +300,9 @@ class Leader(Role):
         prev_log_index = entries.first_index - 1
         prev_log_term = raft.log.term(prev_log_index) if prev_log_index else 0
         assert prev_log_term is not None, (prev_log_index, raft.log.base_index)
-        progress.sent(entries.last_index, raft.log.weight(entries) if entries else 0)
-        if progress.awaited_index <= raft.commit_index:
-            progress.awaited_index = 0
+        progress.sent(entries.last_index, raft.log.weight(entries) if entries.runs else 0)
+        if progress.awaited:
+            progress.awaited = progress.awaited[bisect_right(progress.awaited, raft.commit_index) :]
         message = AppendEntries(
             raft.term,
             prev_log_index,

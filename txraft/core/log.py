@@ -92,22 +92,19 @@ class LogSlice:
     """
     The entries `[first_index, stop_index)` of a log, as runs. Immutable.
 
-    An empty slice has no runs and `stop_index == first_index`.
+    An empty slice has no runs, `stop_index == first_index`, and `last_index == first_index - 1`.
     """
 
     first_index: int
     runs: tuple[EntryRun, ...]
     stop_index: int
+    last_index: int
 
     def __init__(self, first_index: int, runs: Sequence[EntryRun] = ()) -> None:
         self.first_index = first_index
         self.runs = tuple(runs)
-        self.stop_index = self.runs[-1].last_index + 1 if self.runs else first_index
-
-    @property
-    def last_index(self) -> int:
-        """The index of the last entry; `first_index - 1` if the slice is empty."""
-        return self.stop_index - 1
+        self.last_index = self.runs[-1].last_index if self.runs else first_index - 1
+        self.stop_index = self.last_index + 1
 
     def __len__(self) -> int:
         return self.stop_index - self.first_index

@@ -41,8 +41,8 @@ class Progress:
     state: ReplicationState = ReplicationState.PROBE
     confirmed_round: int = 0
     """The newest round of `ReadQueue` that the peer has confirmed."""
-    awaited_index: int = 0
-    """The peer's clients wait for this entry. Tell the peer as soon as it is committed. 0: none is awaited."""
+    awaited: tuple[int, ...] = ()
+    """The entries that the peer's clients wait for, in order. Tell the peer as soon as one is committed."""
     has_answered: bool = False
     """Whether the peer has answered in this term. If so, the term is durable there."""
     is_active: bool = False

@@ -26,7 +26,8 @@ def committed_index(membership: Membership, reached: Callable[[str], int]) -> in
 
     `reached` returns a voter's number by its server id: its match index, or the last round that it has confirmed.
     """
-    return min((_majority_reached(half, reached) for half in membership.halves if half), default=0)
+    index = _majority_reached(membership.voters, reached) if membership.voters else 0
+    return min(index, _majority_reached(membership.outgoing, reached)) if membership.outgoing else index
 
 
 def _majority_reached(voters: tuple[str, ...], reached: Callable[[str], int]) -> int:

@@ -374,7 +374,7 @@ class Raft:
         """
         if isinstance(message, PreVoteResponse) and message.refusal is not None:
             self._note_reported_leader(message.refusal)
-        is_claim = isinstance(message, AppendEntries) and message.term == self.term and self.leader_id is None
+        is_claim = isinstance(message, AppendEntries) and message.term == self.term and self.role.leader_id is None
         if is_claim and not self.believes(sender):
             return
         if message.term > self.term:
@@ -742,7 +742,8 @@ class Raft:
         hard_state = None if self._is_state_durable else self.hard_state
         # Without room, a candidate writes no entries either. It may lose often, and write more each time.
         is_held = self.is_disk_full or (self.holds_entries and not isinstance(self.role, Leader))
-        runs = [] if is_held else self.log.take_unwritten(self.settings.max_write_bytes)
+        is_written = self.log.written_index == self.log.last_index
+        runs = [] if is_held or is_written else self.log.take_unwritten(self.settings.max_write_bytes)
         if hard_state is None and not runs:
             return None
         last_index = self.log.written_index

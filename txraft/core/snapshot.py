@@ -134,9 +134,10 @@ class SnapshotProgress:
 
     def answered(self, server_id: str) -> None:
         """Handle that a peer has answered an AppendEntries. It may have installed its snapshot."""
-        transfer, progress = self._transfers.get(server_id), self._progress[server_id]
+        transfer = self._transfers.get(server_id)
         if transfer is None:
             return
+        progress = self._progress[server_id]
         if progress.state is ReplicationState.SNAPSHOT and progress.next_index > self._raft.log.base_index:
             progress.end_snapshot()
             transfer.goal_index, transfer.sent_ticks = self._raft.log.last_index, None
