@@ -12,6 +12,7 @@ from txraft.monitoring import reports
 from txraft.monitoring.reports import Finding, ServerReport
 from txraft.monitoring.verdict import rough
 from txraft.node.reason import Reason
+from txraft.node.status import Inspector
 
 
 def codes(verdict):
@@ -285,3 +286,16 @@ def test_a_report_may_have_fields_of_a_later_release_and_any_text():
     assert reports.decode(b'{"term": 3, "later": [1]}') == ServerReport(term=3)
     report = ServerReport(findings=(Finding("disk_full", "/data/\udcff" + "x" * 10**6),))
     assert reports.decode(reports.encode(report)) == report
+
+
+def test_a_healthy_server_builds_one_status_a_second_and_notices_a_lost_link_sooner(monkeypatch):
+    cluster = Watched()
+    inspector, looks = cluster.node(cluster.leader_id).inspector, []
+    inspect = Inspector.inspect
+    monkeypatch.setattr(Inspector, "inspect", lambda self: looks.append(self is inspector) or inspect(self))
+    cluster.run(4)
+    assert sum(looks) == 4
+    assert cluster.run_until(lambda: sum(looks) == 5, 1)
+    cluster.network.partition(cluster.followers[:1], [cluster.leader_id, cluster.followers[1]])
+    cluster.run(0.3)
+    assert sum(looks) == 6

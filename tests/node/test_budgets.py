@@ -1,8 +1,17 @@
-"""The cost of a batch in calls, which does not depend on the speed of the computer."""
+"""The cost of a batch and of a lone request in calls, which does not depend on the speed of the computer."""
 
 from __future__ import annotations
 
+import sys
+from collections import Counter
+from collections.abc import Callable
+from types import FrameType
+
+import pytest
+
+from txraft.core.messages import AppendEntriesResponse
 from txraft.formats import codec
+from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
 
@@ -86,3 +95,112 @@ def test_an_idle_cluster_writes_nothing():
     before = writes()
     cluster.run(10)
     assert writes() == before
+
+
+# -- a lone request
+
+REQUESTS = 20
+
+
+def quiet_cluster() -> tuple[Cluster, list[RaftNode]]:
+    """Return a cluster with quick disks and rare ticks, and its nodes, the leader first."""
+    cluster = Cluster(seed=1, heartbeat_rate=8000, min_election_timeout=15_000, max_election_timeout=30_000)
+    cluster.segment_bytes = 1 << 20
+    for server in cluster.servers.values():
+        server.disk_seconds = lambda: 0.0002
+    cluster.start()
+    assert cluster.run_until(lambda: cluster.leader() is not None, 100)
+    cluster.run(10)
+    return cluster, sorted(cluster.running(), key=lambda node: node is not cluster.leader())
+
+
+def one_by_one(cluster: Cluster, request: Callable[[], object], count: int) -> None:
+    for _ in range(count):
+        request()
+        cluster.run(0.01)
+
+
+def count_calls(nodes: list[RaftNode], run: Callable[[], None]) -> list[tuple[float, float]]:
+    """Return each node's flushes, and its calls of functions in `node` and `core`, for one of `REQUESTS`."""
+    calls: Counter[object] = Counter()
+    flushes: Counter[object] = Counter()
+
+    def note(frame: FrameType | None, event: str, _: object) -> None:
+        if event != "call" or not frame.f_globals.get("__name__", "").startswith(("txraft.node", "txraft.core")):
+            return
+        is_flush = frame.f_code is RaftNode._flush.__code__
+        # The simulator's checks call the core, too.
+        while frame is not None and not frame.f_globals["__name__"].startswith("txraft.testing"):
+            if frame.f_code.co_qualname.startswith("RaftNode.") and (node := frame.f_locals.get("self")):
+                calls[node] += 1
+                flushes[node] += is_flush
+                return
+            frame = frame.f_back
+
+    sys.setprofile(note)
+    try:
+        run()
+    finally:
+        sys.setprofile(None)
+    return [(flushes[node] / REQUESTS, calls[node] / REQUESTS) for node in nodes]
+
+
+@pytest.mark.parametrize(
+    ("method", "asked", "budgets"),
+    [
+        ("propose", 0, [(2, 225), (1, 108), (1, 108)]),
+        ("propose", 1, [(2, 265), (3, 215), (1, 108)]),
+        ("read", 0, [(2, 120), (0, 5), (1, 44)]),
+        ("read", 1, [(2, 106), (2, 83), (1, 44)]),
+    ],
+)
+def test_a_lone_request_stays_within_its_flushes_and_calls(method, asked, budgets):
+    """The budgets are for the leader and both followers. Those of calls are about 10 % above what is needed."""
+    cluster, nodes = quiet_cluster()
+    results: list[object] = []
+
+    def request() -> None:
+        getattr(nodes[asked], method)(b"").addCallback(results.append)
+
+    one_by_one(cluster, request, 2)
+    found = count_calls(nodes, lambda: one_by_one(cluster, request, REQUESTS))
+    if (method, asked) == ("read", 0):
+        found[1:] = sorted(found[1:])  # Either follower may be the quicker one.
+    assert len(results) == 2 + REQUESTS
+    for (flushes, calls), (most_flushes, most_calls) in zip(found, budgets, strict=True):
+        assert flushes <= most_flushes + 0.2 and calls <= most_calls, found
+    assert min(found[0]) > 1, "nothing was counted"
+
+
+def test_a_forwarded_write_costs_seven_frames():
+    """Propose and Proposed, entries and an answer for each follower, and the notice of the commit."""
+    cluster, nodes = quiet_cluster()
+    one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
+    cluster.network.frames.clear()
+    one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
+    assert sum(cluster.network.frames.values()) == 7
+
+
+def test_a_follower_acknowledges_entries_before_it_applies_earlier_ones(monkeypatch):
+    cluster, (leader, follower, _) = quiet_cluster()
+    one_by_one(cluster, lambda: leader.propose(b"first"), 1)
+    applied_index, send, seen = follower.raft.applied_index, follower._transport.send, []
+
+    def note(receiver, message):
+        if isinstance(message, AppendEntriesResponse):
+            seen.append((message.match_index, follower.raft.applied_index))
+        send(receiver, message)
+
+    monkeypatch.setattr(follower._transport, "send", note)
+    one_by_one(cluster, lambda: leader.propose(b"second"), 1)
+    assert (seen, follower.raft.applied_index) == ([(applied_index + 2, applied_index)], applied_index + 1)
+
+
+@pytest.mark.parametrize("asked", [1, 2])
+def test_a_read_at_a_follower_after_a_write_waits_for_no_heartbeat(asked):
+    cluster, nodes = quiet_cluster()
+    results: list[object] = []
+    one_by_one(cluster, lambda: nodes[0].read(b""), 1)
+    one_by_one(cluster, lambda: nodes[0].propose(b""), 1)
+    one_by_one(cluster, lambda: nodes[asked].read(b"").addCallback(results.append), 1)
+    assert len(results) == 1

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 from twisted.internet.error import CannotListenError
-from twisted.logger import eventAsText, globalLogPublisher
+from twisted.logger import Logger, eventAsText, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.nodes import Outcome, started
@@ -159,6 +159,20 @@ class LifeCycle(SynchronousTestCase):
         cluster.run(1)
         self.assertEqual((node.phase, stopped.fired), (Phase.FAILED, [None]))
         self.assertEqual(node.status().role, "failed")
+
+    def test_a_stop_goes_on_if_some_requests_cannot_be_ended(self) -> None:
+        cluster = Cluster(seed=1, stop_timeout=10)
+        cluster.start()
+        node, logged = cluster.elect(), []
+        cluster.network.partition([node.settings.server_id], others_than(cluster, node))
+        read = Outcome(node.read(b""))
+        self.patch(node._forwarder, "end", lambda why, stopped: 1 / 0)
+        self.patch(node, "_log", Logger(observer=logged.append))
+        stopped = Outcome(node.stopService())
+        cluster.run(0.1)
+        self.assertEqual((node.phase, stopped.fired), (Phase.CLOSED, [None]))
+        self.assertIsInstance(read.value, Stopped)
+        self.assertEqual([event["log_failure"].type for event in logged], [ZeroDivisionError])
 
 
 class Start(SynchronousTestCase):

@@ -10,7 +10,7 @@ import attrs
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, Finding, ServerReport
-from txraft.monitoring.verdict import Verdict, judge, leader_in, rough, voters_down
+from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.why import silent_voters
@@ -98,6 +98,8 @@ class Health:
         self._goal: tuple[int, float] | None = None
         """An entry that the leader has applied and this server hasn't, and since when that is known."""
         self._has_caught_up = False
+        self._calm: object = None
+        """The node's glance at the last look, if all was well then, and no peer has reported anything else since."""
 
     def receive(self, sender: str, payload: bytes) -> None:
         """Take a peer's report."""
@@ -105,12 +107,14 @@ class Health:
         if raft is None or report is None or sender not in raft.membership.members:
             return
         self._failures[sender] = report.failure
+        if report.failure or report.findings or report.down:
+            self._calm = None
         if not report.failure:
             self._received[sender] = self._seconds(), report
 
     def look(self) -> ClusterHealth:
         """Return how the cluster is now. Cheap. Works in every phase."""
-        status, now = self.node.status(), self._seconds()
+        (status, reasons), now = self.node.inspector.inspect(), self._seconds()
         own_id = status.server_id
         linked = {member.server_id for member in status.members if member.link == "connected"}
         self._received = {
@@ -118,15 +122,23 @@ class Health:
         }
         known = {sender: report for sender, (_, report) in self._received.items()}
         self._note_leader(status, known.get(status.leader_id or ""), now)
-        self.own = known[own_id] = self._report(status, now)
+        self.own = known[own_id] = self._report(status, reasons, now)
         self._looked = now
         raft = self.node.raft
         verdict = judge(own_id, raft.membership if raft else Membership("", ()), known)
         leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
         self.leaders = known.get(leader_id or "")
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
-        replicas = status.comparison.result
+        is_calm = verdict.state == HEALTHY and not self._grace.is_counting
+        self._calm, replicas = self.node.inspector.glance() if is_calm else None, status.comparison.result
         return ClusterHealth(own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers)
+
+    def stays_calm(self) -> bool:
+        """Return whether all was well at the last look, and a glance finds no change. That stands in for a look."""
+        if self._calm is None or self._calm != self.node.inspector.glance():
+            return False
+        self._looked = self._seconds()
+        return True
 
     def ready(self) -> str:
         """Return why this server can't serve clients; empty if it can."""
@@ -155,8 +167,8 @@ class Health:
             raft = self.node.raft
             self._has_caught_up |= raft is not None and raft.log.term(status.applied_index) == status.term
 
-    def _report(self, status: NodeStatus, now: float) -> ServerReport:
-        reasons = [reason for reason in self.node.reasons() if reason.code != "voters_down"]
+    def _report(self, status: NodeStatus, reasons: list[Reason], now: float) -> ServerReport:
+        reasons = [reason for reason in reasons if reason.code != "voters_down"]
         reasons += [Reason("encryption", _as_sentence(sentence)) for sentence in self._warnings()]
         down = self._down(status, now)
         if status.leader_id is not None:
@@ -269,6 +281,11 @@ class _Grace:
     def __init__(self) -> None:
         self._lasted_s: dict[tuple[str, str], float] = {}
         self._counting: dict[tuple[str, str], Reason] = {}
+
+    @property
+    def is_counting(self) -> bool:
+        """Whether any reason has been there lately."""
+        return bool(self._lasted_s)
 
     def lasting(self, reasons: Iterable[Reason], passed_s: float) -> tuple[Finding, ...]:
         """Return what counts of the reasons that are there now, `passed_s` after the last call."""

@@ -67,7 +67,7 @@ class History:
 
 
 class Monitor(Service):
-    """Looks at the cluster's health four times a second, and fills `history`."""
+    """Looks at the cluster's health and fills `history`: four times a second, or once while all stays well."""
 
     _log = Logger()
 
@@ -120,6 +120,8 @@ class Monitor(Service):
         is_due = now - self._sampled[0] >= SAMPLE_S - LOOK_S / 2
         if is_due:
             self._measure_load(now)
+        elif self._is_settled and self._health.stays_calm():
+            return
         health = self._health.look()
         self._send(health, is_due)
         if is_due:
@@ -128,6 +130,11 @@ class Monitor(Service):
             self._note(kind, sentence)
         self._log_verdict(health, now)
         self._last = health
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether this monitor has logged that the cluster is healthy, and hasn't seen anything else since."""
+        return self._logged == (HEALTHY, set()) and self._outdated_since is None
 
     def _measure_load(self, now: float) -> None:
         applied = self._health.node.meters.applied

@@ -342,31 +342,35 @@ class Forwarder:
             refusal, deadline = partial(server.not_leader, raft), server.forward_deadline()
             self.outbox.add(self._proposals.take_for_leader(refusal, deadline, server.settings.max_append_bytes))
 
-    def send_proposals(self, raft: Raft) -> None:
-        """Send the commands in the outbox to the leader. If this server leads by now, append them."""
-        outbox, server, patience = self.outbox, self._server, self._patience(raft)
-        waiting, sent = outbox.expire(patience)
-        if outbox.is_overdue(self._clock.seconds()):
+    def expire(self, raft: Raft) -> None:
+        """Fail the commands that have waited too long for a leader, for its answer, or for their commit."""
+        patience = self._patience(raft)
+        waiting, sent = self.outbox.expire(patience)
+        if self.outbox.is_overdue(self._clock.seconds()):
             sent += self._settle(raft)
-        leader_id = None if raft.leader_id == raft.server_id else raft.leader_id
-        takes_requests = leader_id is not None and self._transport.takes_requests(leader_id)
-        if raft.is_outside or (takes_requests is False and leader_id is not None):
-            waiting += outbox.take_waiting()
-        if not takes_requests:
-            # Without a connection, the leader may be dead, and commands would be lost on the way.
-            leader_id = None
-        # For a server that was removed, its leader's term is over.
-        term, now = raft.term + raft.is_outside, self._clock.seconds()
-        for message in outbox.messages(leader_id, term, now, raft.applied_index):
-            self._send(outbox.leader_id, message)
-        if isinstance(raft.role, Leader) and not outbox.awaits_answers:
-            self._append(raft.role)
         if not isinstance(raft.role, Leader):
             self._proposals.expire(patience)
         for batch in sent:
             batch.fail(OutcomeUnknown(0, "the leader did not say whether it has appended it"))
         for batch in waiting:
-            batch.fail(server.not_leader(raft))
+            batch.fail(self._server.not_leader(raft))
+
+    def send_proposals(self, raft: Raft) -> None:
+        """Send the commands in the outbox to the leader. If this server leads by now, append them."""
+        outbox, role, is_outside = self.outbox, raft.role, raft.is_outside
+        leader_id = None if isinstance(role, Leader) else role.leader_id
+        takes_requests = leader_id is not None and self._transport.takes_requests(leader_id)
+        refused = outbox.take_waiting() if is_outside or (takes_requests is False and leader_id is not None) else ()
+        if not takes_requests:
+            # Without a connection, the leader may be dead, and commands would be lost on the way.
+            leader_id = None
+        # For a server that was removed, its leader's term is over.
+        for message in outbox.messages(leader_id, raft.term + is_outside, self._clock.seconds(), raft.applied_index):
+            self._send(outbox.leader_id, message)
+        if isinstance(role, Leader) and not outbox.awaits_answers:
+            self._append(role)
+        for batch in refused:
+            batch.fail(self._server.not_leader(raft))
 
     def _settle(self, raft: Raft) -> list[Batch]:
         """Return the batches whose outcome stays unknown, since an old leader hasn't answered."""

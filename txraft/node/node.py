@@ -158,8 +158,8 @@ class RaftNode(Service):
         self.snapshots = SnapshotKeeper(server, state, log_store, forker, self.snapshot_replaced_log)
         propose, store = self.propose_check_entry, log_store.snapshots
         self.replicas = Replicas(server, state, store, self.snapshots, self.upgrades, forker, propose, self.end_reads)
-        self._inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
-        self.checks: list[Check] = self._inspector.checks
+        self.inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
+        self.checks: list[Check] = self.inspector.checks
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -421,7 +421,7 @@ class RaftNode(Service):
             raft = self._server.running_raft(longest)
             if self._server.is_quarantined:
                 raise self.replicas.refusal(raft)
-            if not isinstance(raft.role, Leader) and (isinstance(waiter, OnlyHere) or raft.is_outside):
+            if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
                 raise self._server.not_leader(raft)
             if self._reads.count and self._reads.count + len(requests) > limit:
                 raise Overloaded("max_pending_reads", limit)
@@ -518,11 +518,11 @@ class RaftNode(Service):
 
     def status(self) -> NodeStatus:
         """Return what this server is doing and what is pending. Cheap. Works in every phase."""
-        return self._inspector.status()
+        return self.inspector.inspect()[0]
 
     def reasons(self) -> list[Reason]:
         """Return each thing that blocks this server. `status` has only their sentences."""
-        return self._inspector.reasons()
+        return self.inspector.inspect()[1]
 
     def send_report(self, payload: bytes) -> None:
         """Send a `Report` to the members that understand it. It is lost if a link is down."""
@@ -590,7 +590,7 @@ class RaftNode(Service):
         self._slow_leader = SlowLeader(self.applier, self._clock)
         self.checks.append(self._slow_leader.reasons)
         self.raft = self._server.raft = raft
-        self.belonging = self._inspector.belonging = belonging
+        self.belonging = self.inspector.belonging = belonging
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
         self.snapshots.start(recovered.snapshot)
@@ -651,14 +651,18 @@ class RaftNode(Service):
     def _end_pending(self, why: str) -> None:
         """Fail every pending request: this server does nothing more."""
         stopped = self._server.stopped()
-        self._proposals.refuse_gathered(stopped)
-        self._forwarder.end(why, stopped)
-        self._proposals.end(why, kept_index=0)
-        self.end_reads(stopped)
-        self.replicas.end(stopped)
-        self._changes.end(why, stopped)
-        if self.belonging is not None:
-            self.belonging.end(stopped)
+        for end in (
+            lambda: self._proposals.refuse_gathered(stopped),
+            lambda: self._forwarder.end(why, stopped),
+            lambda: self._proposals.end(why, kept_index=0),
+            lambda: self.end_reads(stopped),
+            lambda: self.replicas.end(stopped),
+            lambda: self._changes.end(why, stopped),
+            lambda: self.belonging.end(stopped) if self.belonging else None,
+        ):
+            # The other requests must end, too, and network and disk must be closed.
+            with self._log.failuresHandled("cannot end all pending requests"):
+                end()
 
     def _close(self) -> Deferred[None]:
         """Close network and disk, once. Fires when they are closed, or after `stop_timeout`."""
@@ -799,7 +803,9 @@ class RaftNode(Service):
         proposals, reads, forwarder = self._proposals, self._reads, self._forwarder
         if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
             self.upgrades.propose(raft)
-        if proposals.gathered_count or forwarder.outbox.size or (self._has_chores and proposals):
+        if self._has_chores and (proposals or forwarder.outbox):
+            forwarder.expire(raft)
+        if proposals.gathered_count or forwarder.outbox.size:
             self._append_proposals(raft)
         if reads.new or (self._has_chores and reads):
             self._request_reads(raft)

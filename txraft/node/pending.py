@@ -299,7 +299,7 @@ class Proposals:
             kind, at = commands[at][0], at + len(part)
             size = sum(map(len, part)) + len(part) * ENTRY_OVERHEAD_BYTES
             # Several commands must be in one message, and the transport drops one that is too long.
-            if isinstance(_deferred(waiter), OnlyHere) or (len(part) > 1 and size > max_bytes):
+            if type(_deferred(waiter)) is OnlyHere or (len(part) > 1 and size > max_bytes):
                 refused.append(waiter)
                 continue
             if not batches or batches[-1].size + size > max_bytes:
@@ -459,7 +459,7 @@ class Reads:
 
     def refuse_new(self, refusal: Callable[[], Exception]) -> None:
         """Fail the new reads that only this server may answer: it doesn't lead any more."""
-        refused = [read for read in self.new if isinstance(read.waiter, OnlyHere)]
+        refused = [read for read in self.new if type(read.waiter) is OnlyHere]
         if refused:
             self.new = [read for read in self.new if read not in refused]
             self._refuse(_ReadBatch(deque(refused)), refusal())
@@ -477,7 +477,7 @@ class Reads:
         """
         batches = [*self._asked.values(), *(batch for index, batch in self.confirmed if index > kept_index)]
         for batch in batches:
-            refused = _ReadBatch(deque(read for read in batch.reads if isinstance(read.waiter, OnlyHere)))
+            refused = _ReadBatch(deque(read for read in batch.reads if type(read.waiter) is OnlyHere))
             for read in refused.reads:
                 batch.reads.remove(read)
             self._refuse(refused, error)

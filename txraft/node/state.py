@@ -39,6 +39,9 @@ MAX_CHUNK = 4096
 FIRST_CHUNK = 16
 """The size of the first call, when nothing is known of the machine's speed. A chunk grows by this factor at most."""
 
+_SEQUENCES = (list, Sequence)
+"""`list` comes first, since the test for an abstract class is slow."""
+
 
 class State:
     """
@@ -134,7 +137,7 @@ class State:
             where = _entries(first_index, commands)
             raise MachineError(f"the state machine raised {type(error).__name__} at {where}") from error
         least = len(commands) if is_late is None else 1
-        if not isinstance(results, Sequence) or not least <= len(results) <= len(commands):
+        if not isinstance(results, _SEQUENCES) or not least <= len(results) <= len(commands):
             where = _entries(first_index, commands)
             raise MachineError(f"the state machine did not give one result for each command at {where}")
         return results

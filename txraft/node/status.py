@@ -126,15 +126,16 @@ class Inspector:
     belonging: Belonging | None = None
     checks: list[Check] = attrs.field(factory=list)
 
-    def status(self) -> NodeStatus:
-        """See `RaftNode.status`."""
+    def inspect(self) -> tuple[NodeStatus, list[Reason]]:
+        """Return the status, and each thing that blocks this server."""
         server, storage, snapshots = self.server, self.store.status(), self.snapshots.status()
         raft, server_id = server.raft, server.settings.server_id
+        comparison = self.replicas.status()
+        reasons = self._reasons(storage, snapshots, comparison)
         if raft is None:
             return NodeStatus(
                 server_id, "", "stopped", 0, None, 0, 0, 0, 0, 0, 0, 0, (), (), None, storage, snapshots, (), ""
-            )
-        comparison = self.replicas.status()
+            ), reasons
         is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
         leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
         return NodeStatus(
@@ -155,14 +156,19 @@ class Inspector:
             transfer_to=leader.reconfiguration.transfer_to if leader else None,
             storage=storage,
             snapshots=snapshots,
-            waiting_for=tuple(reason.sentence for reason in self._reasons(storage, snapshots, comparison)),
+            waiting_for=tuple(reason.sentence for reason in reasons),
             failure=str(server.failure) if server.failure else "",
             comparison=comparison,
-        )
+        ), reasons
 
-    def reasons(self) -> list[Reason]:
-        """Return each thing that blocks this server; nothing if it is healthy."""
-        return self._reasons(self.store.status(), self.snapshots.status(), self.replicas.status())
+    def glance(self) -> object:
+        """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
+        server, raft = self.server, self.server.live_raft()
+        if raft is None:
+            return None
+        links = [*map(server.transport.link_status, raft.membership.members)]
+        troubles = server.is_quarantined, raft.has_room, raft.is_disk_stalled, why.silent_voters(raft)
+        return server.phase, raft.term, raft.leader_id, raft.membership, links, troubles, self._checked()
 
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
         server, raft = self.server, self.server.raft
@@ -176,7 +182,10 @@ class Inspector:
             found.append(self.belonging.reason())
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
-        return [*found, *why.delays(server, raft), *(reason for check in self.checks for reason in check())]
+        return [*found, *why.delays(server, raft), *self._checked()]
+
+    def _checked(self) -> list[Reason]:
+        return [reason for check in self.checks for reason in check()]
 
 
 def _role(server: LocalServer, raft: Raft) -> str:
