@@ -18,7 +18,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from txraft import Machine, command, serve
-from txraft.client import AsyncClient, DeferredClient, connect
+from txraft.client import AsyncClient, DeferredClient, Remote, connect
 from txraft.errors import Unavailable
 from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases, working
 from txraft.server.embedding import LoopReactor
@@ -261,6 +261,15 @@ def test_a_cancelled_waiter_leaves_the_line(server: Server, shop: Shop, name: st
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("free", [0, 1])
+def test_a_renewal_gives_its_turn_back_and_goes_on_without_one(shop: Shop, name: str, monkeypatch, free: int) -> None:
+    monkeypatch.setattr(leases, "_renewals", turns := threading.Semaphore(free))
+    lease = leases.Lease(SHORT, 0)
+    with shop.locks.hold(name) as lock:
+        lease.renew(Remote.of(shop.locks), None, shop.locks.renew, name, lock.token)
+    assert (lease.asked > 0, sum(turns.acquire(blocking=False) for _ in range(2))) == (True, free)
+
+
 # -- jobs
 
 
@@ -371,9 +380,7 @@ def test_a_job_costs_one_entry_and_a_slow_loop_does_not_keep_the_next_one(
     assert (entries[2] - entries[0], attempts) == (2, [1, 1, 1, 1])
 
 
-def test_idle_workers_write_nothing_and_only_one_answers_a_put(
-    server: Server, shop: Shop, name: str, monkeypatch
-) -> None:
+def test_only_one_of_the_idle_workers_answers_a_put(server: Server, shop: Shop, name: str, monkeypatch) -> None:
     def work() -> None:
         for job in worker:
             with job:
@@ -386,16 +393,15 @@ def test_idle_workers_write_nothing_and_only_one_answers_a_put(
         loops = [pool.submit(work) for _ in range(6)]
         try:
             wait_until(lambda: idle(server, name) == 6, "all are idle")
-            shop.mails.set_limits(None)
             before = server.entries
-            for number in range(5):
+            for number in range(10):
                 shop.mails.put(str(number), queue=name)
                 wait_until(lambda: counts(shop, name) == (0, 0, 0), "the job is done")
             # Put, claim and finish. Timers of other tests' leases may add some.
-            assert 15 <= server.entries - before <= 18
+            assert 30 <= server.entries - before <= 33
         finally:
             worker.stop()
-    assert ([each.result() for each in loops], done, idle(server, name)) == ([None] * 6, [*"01234"], 0)
+    assert ([each.result() for each in loops], done, idle(server, name)) == ([None] * 6, [*"0123456789"], 0)
 
 
 def test_a_dead_idle_worker_does_not_keep_a_job_from_the_others(server: Server, shop: Shop, name: str) -> None:

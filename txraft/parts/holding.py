@@ -161,7 +161,7 @@ class Hold:
         """Renew the lease until the body ends. Tell the body if that fails. This runs in a thread."""
         lease = self._lease
         while not self._is_over.wait(max(lease.until(RENEWED), min(RETRY_S, lease.seconds / 20))) and self.is_held:
-            lease.renew(self._remote, lease.until(TRUSTED), self._locks.renew, self._name, self.token, self._duration)
+            lease.renew(self._remote, TRUSTED, self._locks.renew, self._name, self.token, self._duration)
             if not self.is_held:
                 break
         if self._is_over.is_set():

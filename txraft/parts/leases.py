@@ -37,6 +37,13 @@ GOODBYE_S = 3.0
 PASSING = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
 """The errors after which the same call may succeed."""
 
+_renewals = threading.Semaphore(8)
+"""
+Each renewal that is under way needs a connection. Many leases that began together shouldn't open as many.
+
+A renewal waits for its turn only for a short time, since the others may hang at another cluster.
+"""
+
 log = logging.getLogger("txraft.parts")
 
 
@@ -67,14 +74,24 @@ class Lease:
         """Return the seconds until this share of the lease has passed. They are 0 or less after that."""
         return 0.0 if self.is_refused else self.asked + share * self.seconds - clock()
 
-    def renew(self, remote: Remote, limit_s: float | None, command: Callable[..., bool], *arguments: object) -> None:
-        """Try once to renew the lease with this command. Block for `limit_s` at most, or for the timeout of calls."""
-        asked = clock()
-        with contextlib.suppress(Refusal):
+    def renew(self, remote: Remote, end: float | None, command: Callable[..., bool], *arguments: object) -> None:
+        """
+        Try once to renew the lease with this command. This blocks.
+
+        :param end: give up at this share of the lease. None: after the client's timeout.
+        """
+        has_turn = _renewals.acquire(timeout=self.seconds / 10)
+        asked, limit_s = clock(), None if end is None else self.until(end)
+        try:
             if with_twin(remote, lambda twin: twin.within(limit_s).call(command, *arguments)):
                 self.asked = asked
             else:
                 self.is_refused = True
+        except Refusal:
+            pass  # The caller sees that the lease is as old as before.
+        finally:
+            if has_turn:
+                _renewals.release()
 
 
 class Outage:
