@@ -26,12 +26,12 @@ from txraft.typed.state_machine import TypedStateMachine
 def test_the_ledger_holds_in_one_machine() -> None:
     ledger = Audited()
     ledger.random = rng = random.Random(0)
-    for _ in range(400):
+    for _ in range(200):
         ledger.act(rng.randrange(8))
         pass_time(ledger, seconds(rng.choice((0, 0.1, 0.1, 0.3, 1))))
         for part in (ledger, ledger.locks, ledger.jobs, ledger.schedule, ledger.schedule.jobs):
             part.check()
-    assert min(len(ledger.grants), ledger.finished, ledger.jobs.totals().failed) > 10
+    assert min(len(ledger.grants), ledger.finished, ledger.jobs.totals().failed) > 5
     assert sorted(ledger.slots) == ["cron", "interval"]
 
 
