@@ -65,7 +65,8 @@ class Watches:
 
         Call this in the callback of `RaftNode.read` for the same request. The state must not change in between.
 
-        Fails with `NotLeader` if this server has lost the leader, with `Stopped`, or with the exception of the query.
+        Fails with `NotLeader` if this server has lost the leader, with `Stopped`, or with the exception of the query
+        or of `is_news`.
 
         :param is_news: whether the caller wants this answer.
         """
@@ -106,10 +107,15 @@ class Watches:
     def _evaluate_first(self, applied_index: int) -> None:
         waiter, watch = next(iter(self.waiting.items()))
         answer = answer_of(self._query, watch.request)
+        try:
+            is_news = not isinstance(answer, Exception) and watch.is_news(answer)
+        except Exception as error:
+            # Otherwise this watch would stay the first, and no other one would be evaluated again.
+            answer = error
         if isinstance(answer, Exception):
             del self.waiting[waiter]
             waiter.errback(answer)
-        elif watch.is_news(answer):
+        elif is_news:
             del self.waiting[waiter]
             waiter.callback(answer)
         else:
