@@ -7,13 +7,13 @@ from typing import Any
 
 import attrs
 import pytest
-from twisted.internet.defer import execute
+from twisted.internet.defer import CancelledError, execute, fail, succeed
 from twisted.internet.testing import StringTransport
 from twisted.logger import Logger, capturedLogs, formatEvent
 
 import txraft.frontend.options
 from tests.support.processes import ROOT
-from txraft.frontend import ConnectionLimits, Host, User
+from txraft.frontend import ConnectionLimits, Host, LineConnection, Reason, User
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, UserChange
 from txraft.testing.world.cluster import Cluster
@@ -184,10 +184,49 @@ def test_a_server_that_cannot_learn_the_users_says_why(port: Port) -> None:
     assert reply == "ERROR not the leader; no leader is known"
 
 
-def test_an_exception_of_the_plugin_closes_only_its_connection(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("answer", "error"),
+    [
+        (lambda line: 1 / 0, ZeroDivisionError),
+        (lambda line: fail(CancelledError()), CancelledError),
+        (lambda line: succeed("text"), TypeError),
+        (lambda line: succeed(b"two\nlines"), TypeError),
+    ],
+)
+def test_a_mistake_of_the_plugin_closes_only_its_connection(port: Port, answer: Any, error: type) -> None:
     client, failures = Client(port), []
-    monkeypatch.setattr(client.protocol, "answer", lambda line: 1 / 0)
+    client.protocol.answer = answer
     client.protocol._log = Logger(observer=lambda event: failures.append(event["log_failure"].type))
     assert client.send(b"1\n") == []
-    assert (client.transport.disconnected, failures) == (True, [ZeroDivisionError])
+    assert (client.transport.disconnected, failures) == (True, [error])
     assert Client(port).send(b"1\n") == ["1"]
+
+
+def test_a_watch_whose_test_raises_fails_alone(port: Port) -> None:
+    failures: list[Any] = []
+    port.host.watch(b"", lambda total: total and 1 / 0).addErrback(failures.append)
+    watcher = Client(port)
+    assert watcher.send(b"watch 0\n") == []
+    assert (Client(port).send(b"3\n"), watcher.send()) == (["3"], ["3"])
+    assert [failure.type for failure in failures] == [ZeroDivisionError]
+
+
+@pytest.mark.parametrize(
+    ("check", "codes"),
+    [
+        (lambda: [Reason("full", "It is full.")], ["full"]),
+        (lambda: None, []),
+        (lambda: 1 / 0, ["check_failed"]),
+        (lambda: ["It is full."], ["check_failed"]),
+    ],
+)
+def test_the_reasons_of_a_server_survive_any_check(port: Port, check: Any, codes: list[str]) -> None:
+    port.cluster.run(0.5)
+    port.host.add_check(check)
+    assert [reason.code for reason in port.node.reasons()] == codes
+
+
+@pytest.mark.parametrize("where", [(8900,), ("127.0.0.1", "8900"), ("127.0.0.1", None)])
+def test_listen_refuses_what_is_not_an_interface_and_a_port(port: Port, where: Any) -> None:
+    with pytest.raises(TypeError, match="pass a str and an int"):
+        port.host.listen(LineConnection, *where)

@@ -159,7 +159,7 @@ class Connection(Protocol, TimeoutMixin):
 
     def abort(self, failure: Failure) -> None:
         """Close the connection now, because of an unexpected error. Use this as the last errback of a request."""
-        if failure.check(CancelledError):
+        if failure.check(CancelledError) and not self.is_connected:
             return
         self._log.failure(
             "closing the connection of {address} after an unexpected error", failure, address=self.address

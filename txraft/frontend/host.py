@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from twisted.application.internet import TCPServer
 from twisted.application.service import MultiService
@@ -19,7 +19,7 @@ from txraft.frontend.logins import Logins
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node import NodeStatus, RaftNode
 from txraft.node.memory import peak_bytes, resident_bytes
-from txraft.node.reason import Check
+from txraft.node.reason import Check, Reason
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
@@ -70,7 +70,7 @@ class Host(MultiService):
         self,
         protocol: Callable[[ConnectionFactory, str], Connection],
         interface: str = "127.0.0.1",
-        port: int | None = None,
+        port: int | Literal["client_port"] = "client_port",
         *,
         address: str = "",
         limits: ConnectionLimits = _DEFAULT_LIMITS,
@@ -83,13 +83,18 @@ class Host(MultiService):
         raft.conf has accept_no_tls=yes.
 
         :param protocol: a subclass of `Connection`.
-        :param port: None: `client_port` of raft.conf, on the IP address of `rpc_port`.
+        :param port: by default `client_port` of raft.conf, on the IP address of `rpc_port` instead of `interface`.
         :param address: host:port to which other servers redirect clients, if it isn't `interface` and `port`. Only that
             of the first port counts.
         :param has_users: whether clients must log in as soon as the cluster has users. `raftctl user` needs this.
         """
+        if not isinstance(interface, str) or not (isinstance(port, int) or port == "client_port"):
+            raise TypeError(
+                f"can't listen on interface={interface!r}, port={port!r}; pass a str and an int, as `Plugin.parse` "
+                "returns them, and don't call `listen` for a port that is off"
+            )
         key, public_host = "", ""
-        if port is None:
+        if port == "client_port":
             if self._client_port is None:
                 raise ValueError("this server has no client_port; pass a port")
             key, (interface, port, public_host) = "client_port", self._client_port
@@ -196,7 +201,19 @@ class Host(MultiService):
 
     def add_check(self, check: Check) -> None:
         """Add a quick function that returns a `Reason` for each problem. `raftctl why` and the verdict show them."""
-        self._node.checks.append(check)
+
+        def reasons() -> list[Reason]:
+            # `raftctl why`, the metrics and the verdict all run the checks. They must survive a plugin's mistake.
+            try:
+                found = list(check() or ())
+                if not all(isinstance(each, Reason) for each in found):
+                    raise TypeError(f"expected a list of Reason, not {found!r:.60}")
+            except Exception as error:
+                name = getattr(check, "__qualname__", type(check).__name__)
+                return [Reason("check_failed", f"The plugin's check {name} has failed with {error!r}. Fix the plugin.")]
+            return found
+
+        self._node.checks.append(reasons)
 
     def run_in_thread(self, function: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
         """Call a function in another thread. Fires with its result."""

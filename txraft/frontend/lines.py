@@ -35,7 +35,7 @@ class LineConnection(Connection):
 
     async def answer(self, line: bytes) -> bytes:
         """
-        Return the reply to a request. Both are without the end of the line. Twisted runs this, also under asyncio.
+        Return the reply to a request. Both are one line, without its end. Twisted runs this, also under asyncio.
 
         :raises Refusal: the client gets `ERROR` and the message. Any other exception closes the connection.
         """
@@ -43,17 +43,17 @@ class LineConnection(Connection):
 
     def propose(self, command: bytes) -> Deferred[Any]:
         """Replicate a command, and fire with its result."""
-        self._require(is_write=True)
+        self.require(is_write=True)
         return self.host.propose(command)
 
     def read(self, request: bytes) -> Deferred[Any]:
         """Fire with the answer to a query."""
-        self._require(is_write=False)
+        self.require(is_write=False)
         return self.host.read(request)
 
     async def watch(self, request: bytes, is_news: Callable[[Any], bool]) -> Any:
         """Return the first answer to a query that `is_news` accepts."""
-        self._require(is_write=False)
+        self.require(is_write=False)
         self._watch = self.host.watch(request, is_news)
         if self._is_finishing:
             self._watch.cancel()
@@ -62,7 +62,8 @@ class LineConnection(Connection):
         except CancelledError:
             raise Stopped("the watch has ended, because the connection is closing") from None
 
-    def _require(self, is_write: bool) -> None:
+    def require(self, is_write: bool) -> None:
+        """Raise `NotAllowed` unless the client may write, or may read. Call this before you use `host` for a client."""
         if why := self.why_not_allowed(is_write):
             raise NotAllowed(why)
 
@@ -110,6 +111,9 @@ class LineConnection(Connection):
 
     def _reply(self, reply: bytes) -> None:
         """Send the reply to the first line."""
+        if not isinstance(reply, bytes) or b"\n" in reply:
+            # The client would take a second line for the reply to its next request.
+            raise TypeError(f"{type(self).__name__}.answer must return one line as bytes, not {reply!r:.60}")
         self.pending -= 1
         self.pending_bytes -= len(self._lines.popleft())
         self.send(reply + b"\r\n")
