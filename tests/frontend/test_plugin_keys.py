@@ -71,7 +71,15 @@ def test_a_plugin_without_keys_gets_all_that_have_its_name() -> None:
     assert make_plan(None, ["acme_anything=1"], plain).config.machine_options == {"acme_anything": "1"}
 
 
-@pytest.mark.parametrize("keys", [{"port": Key(PORT, "1", "")}, {"acme_port": "8901"}])
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"port": Key(PORT, "1", "")},
+        {"acme_port": "8901"},
+        {"acme_port": Key(int, "8901", "")},
+        {"acme_port": Key(PORT, 8901, "")},
+    ],
+)
 def test_a_wrong_declaration_is_explained(keys: Any) -> None:
     [problem] = problems(served=type("Wrong", (Acme,), {"keys": keys})())
     assert f"the plugin acme can't declare {min(keys)}" in problem

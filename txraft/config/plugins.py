@@ -17,7 +17,7 @@ from twisted.plugin import getPlugins
 from zope.interface import implementer
 
 from txraft.config.keys import KEYS
-from txraft.config.values import Key
+from txraft.config.values import Key, Kind
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin
@@ -125,6 +125,11 @@ def declared_keys(plugin: IStateMachinePlugin) -> Mapping[str, Key] | None:
             raise ConfigError(
                 f"the plugin {plugin.name} can't declare {name}; each of its `keys` must be a Key, have a name that "
                 f"begins with {plugin.name}_, and differ from the server's keys"
+            )
+        if not isinstance(key.kind, Kind) or not isinstance(key.default, str | None):
+            raise ConfigError(
+                f"the plugin {plugin.name} can't declare {name}; give it a kind from txraft.frontend.options, and its "
+                'default as text or None, as in Key(PORT, "8900", "Port for clients.")'
             )
     return keys
 
