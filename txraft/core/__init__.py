@@ -25,8 +25,8 @@ Nothing in this package uses Twisted, files, clocks or logging. `Raft` is a valu
 2. `ready` returns what all inputs since the last one have led to: messages to send, one write, and how far to apply.
 3. The owner does that, and calls `persisted` when the write is durable and `applied` when entries are applied.
 
-So a thousand proposals between two calls of `ready` cost one message for each peer and one write. And a test can play
-any order of events, without a network. The scripts in `tests/core` do so.
+So a thousand proposals between two calls of `ready` cost one message for each peer and one write, if they are small.
+And a test can play any order of events, without a network. The scripts in `tests/core` do so.
 
 `Raft` has the state that every server has (paper, Figure 2). The rest is in `Raft.role`, a new object for each role::
 
@@ -39,12 +39,14 @@ any order of events, without a network. The scripts in `tests/core` do so.
 Terms
 =====
 
-Time is divided into numbered *terms*, and each has at most one leader. Every message has its sender's term. A server
-that sees a higher term adopts it and becomes a follower, and it refuses a message of a lower term. So a deposed leader
-can do no harm, however long it was paused. `Raft.step` has this rule, once for all roles (paper §5.1).
+Time is divided into numbered *terms*, and each has at most one leader. Every message has a term. A server that sees a
+higher term adopts it and becomes a follower, and it refuses a message of a lower term. So a deposed leader can do no
+harm, however long it was paused. `Raft.step` has this rule, once for all roles (paper §5.1). The exceptions are PreVote
+and stickiness, both below, and senders that aren't members (`Raft.believes`).
 
-A server has one vote in each term, and must not forget it in a crash. `Raft.send` is the only way out of the core. It
-holds each message until the term and the vote are durable. A candidate's vote for itself is such a message, too.
+A server has one vote in each term, and must not forget it in a crash. Every message passes `Raft.send`, which holds it
+until the term and the vote are durable. A candidate's vote for itself is such a message, too. Only pre-votes and their
+answers leave at once, because they promise nothing.
 
 Elections
 =========
@@ -105,7 +107,7 @@ Membership
 The members are an entry of the log. A server uses the newest such entry that it has, committed or not. Old and new
 voters could form two separate majorities, so every change of voters passes a *joint* membership, in which each decision
 needs a majority of both (thesis §4.3). Before that, new voters catch up without a vote (§4.2.1). Each step is an entry,
-so a new leader continues where the last one stopped. *Learners* get the log and never vote.
+so a new leader continues where the last one stopped. *Learners* get the log, and count for no quorum.
 
 Snapshots
 =========
@@ -129,7 +131,7 @@ The order in which to read
 
 1. `messages.py`: what servers say to each other.
 2. `raft.py`: `step`, `send` and `ready` first.
-3. `role.py` and `candidate.py`: votes and campaigns. `quorum.py` counts.
+3. `role.py` grants votes, in every role. `candidate.py` campaigns, and `quorum.py` counts.
 4. `follower.py`, with `Log.matches` and `Log.merge` in `log.py`.
 5. `leader.py`, with `progress.py` and `read_index.py`. That is all of Raft for a fixed cluster.
 6. `membership.py` and `change.py`, then `snapshot.py`.
