@@ -243,3 +243,19 @@ def test_an_invalid_log_record_is_a_protocol_error(payload):
 def test_the_state_file_survives_encoding(voted_for, cluster_id):
     state = (Identity(cluster_id, "s1", 77), HardState(3, voted_for))
     assert codec.decode_state(codec.encode_state(*state)) == state
+
+
+@pytest.mark.parametrize("length", [1, 127, 128, 16_383, 16_384, (1 << 21) - 1, 1 << 21])
+@pytest.mark.parametrize("number", [0, 1 << 40])
+def test_long_values_get_the_same_bytes_as_from_protobuf(monkeypatch, length, number):
+    def encodings(long_bytes):
+        monkeypatch.setattr(codec, "_LONG_BYTES", long_bytes)
+        runs = [
+            EntryRun(1, 1, EntryKind.COMMAND, number, [b"x" * length, b"", b"y"], number),
+            EntryRun(4, 2, EntryKind.SESSION, number, [b"z"], number),
+        ]
+        voters = ("a", "b") if number else ()
+        message = AppendEntries(2, 0, 0, number, number, LogSlice(1, runs), voters, number, number, number)
+        return codec.encode_message(message), codec.encode_record(runs, number)
+
+    assert encodings(0) == encodings(1 << 30)

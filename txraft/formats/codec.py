@@ -141,6 +141,31 @@ def _parse(message_class: type[_T], payload: Payload) -> _T:
         raise ProtocolError(f"invalid {message_class.DESCRIPTOR.name}: {error}") from None
 
 
+_LONG_BYTES = 1 << 15
+"""From this length on, a loop in Python costs less than protobuf's three copies of each value."""
+
+
+def _pieces(message_class: Any, fields: dict[str, Any], name: str) -> list[bytes]:
+    """Return protobuf's encoding of a message in pieces. The items of its repeated field `name` aren't copied."""
+    numbers = {field.name: field.number for field in message_class.DESCRIPTOR.fields}
+    before = {key: value for key, value in fields.items() if numbers[key] < numbers[name]}
+    after = {key: value for key, value in fields.items() if numbers[key] > numbers[name]}
+    pieces = [message_class(**before).SerializeToString()]
+    for item in fields[name]:
+        pieces += (_field_start(numbers[name], len(item)), item)
+    return [*pieces, message_class(**after).SerializeToString()]
+
+
+def _field_start(number: int, length: int) -> bytes:
+    """Return what precedes `length` bytes in a protobuf field whose number is below 16: its tag, and a varint."""
+    start = bytearray([number << 3 | 2])
+    while length > 0x7F:
+        start.append(length & 0x7F | 0x80)
+        length >>= 7
+    start.append(length)
+    return bytes(start)
+
+
 _KINDS: dict[int, EntryKind] = {kind.value: kind for kind in EntryKind}
 _PROPOSED_KINDS = (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.CHECK)
 
@@ -155,14 +180,18 @@ def encode_run(run: EntryRun) -> bytes:
 
 def _serialize_run(run: EntryRun) -> bytes:
     """Encode a run. Tests wrap this function to count encodings."""
-    return raft_pb2.EntryRun(
-        first_index=run.first_index,
-        term=run.term,
-        kind=run.kind,  # type: ignore[arg-type]  # our IntEnum has the numbers of the generated one
-        time_ms=run.time_ms,
-        data=run.commands,
-        elapsed_ms=run.elapsed_ms,
-    ).SerializeToString()
+    commands = run.commands
+    fields: dict[str, Any] = {
+        "first_index": run.first_index,
+        "term": run.term,
+        "kind": run.kind,
+        "time_ms": run.time_ms,
+        "data": commands,
+        "elapsed_ms": run.elapsed_ms,
+    }
+    if sum(map(len, commands)) > _LONG_BYTES * len(commands):
+        return b"".join(_pieces(raft_pb2.EntryRun, fields, "data"))
+    return raft_pb2.EntryRun(**fields).SerializeToString()
 
 
 def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> EntryRun:
@@ -183,19 +212,25 @@ def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> En
     return EntryRun(first_index, term, kind, parsed.time_ms, commands, parsed.elapsed_ms, bytes(data))
 
 
-def _encode_append_entries(message: AppendEntries) -> dict[str, Any]:
-    return {
+def _encode_append_entries(message: AppendEntries) -> bytes:
+    """Return the message in its `Envelope`."""
+    runs = [*map(encode_run, message.entries.runs)]
+    fields: dict[str, Any] = {
         "term": message.term,
         "prev_log_index": message.prev_log_index,
         "prev_log_term": message.prev_log_term,
         "leader_commit": message.leader_commit,
         "round": message.round,
-        "runs": map(encode_run, message.entries.runs),
+        "runs": runs,
         "silent_voters": message.silent_voters,
         "checksum": message.checksum,
         "term_checksum": message.term_checksum,
         "elapsed_ms": message.elapsed_ms,
     }
+    if sum(map(len, runs)) > _LONG_BYTES * len(runs):
+        pieces = _pieces(raft_pb2.AppendEntries, fields, "runs")
+        return b"".join([_field_start(raft_pb2.Envelope.APPEND_ENTRIES_FIELD_NUMBER, sum(map(len, pieces))), *pieces])
+    return raft_pb2.Envelope(append_entries=fields).SerializeToString()
 
 
 def _decode_runs(encoded: Sequence[bytes], max_bytes: int) -> list[EntryRun]:
@@ -315,7 +350,7 @@ _DECODERS = {field: decode for field, _, decode in _MESSAGES.values()}
 def encode_message(message: Message | ClientMessage) -> bytes:
     """Return the message in an `Envelope`. Runs that are encoded already are only copied."""
     if type(message) is AppendEntries:
-        return raft_pb2.Envelope(append_entries=_encode_append_entries(message)).SerializeToString()
+        return _encode_append_entries(message)
     field, encode, _ = _MESSAGES[type(message)]
     return raft_pb2.Envelope(**{field: encode(message)}).SerializeToString()
 
@@ -404,7 +439,10 @@ def decode_snapshot_frame(payload: Payload) -> SnapshotFrame:
 
 def encode_record(runs: Sequence[EntryRun], commit_index: int = 0) -> bytes:
     """Return a record of the write-ahead log, with at least one run."""
-    return raft_pb2.LogRecord(runs=map(encode_run, runs), commit_index=commit_index).SerializeToString()
+    encoded = [*map(encode_run, runs)]
+    if sum(map(len, encoded)) > _LONG_BYTES * len(encoded):
+        return b"".join(_pieces(raft_pb2.LogRecord, {"runs": encoded, "commit_index": commit_index}, "runs"))
+    return raft_pb2.LogRecord(runs=encoded, commit_index=commit_index).SerializeToString()
 
 
 def decode_record(payload: Payload) -> tuple[list[EntryRun], int]:
