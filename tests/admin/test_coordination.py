@@ -136,7 +136,7 @@ def test_raftctl_does_not_guess_between_two_parts(monkeypatch):
     site.fail("x", jobs=Twice.mails)
     site.fail("x", jobs=Twice.faxes)
     assert "choose one with --part" in site.raftctl(monkeypatch, "drop", "1")[1]
-    assert site.raftctl(monkeypatch, "drop", "1", "--part", "faxes")[0] == 0
+    assert site.raftctl(monkeypatch, "drop", "--part", "faxes", "1")[0] == 0
     assert [job["part"] for job in site.admin.ask("GET", "/v1/jobs/failed").json["jobs"]] == ["mails"]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import datetime
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.mistakes import WrongUsage
@@ -13,7 +13,7 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Answer
 
 MAX_COLUMNS = 60
-"""A table shows so much of a payload or an error. `--json` shows more."""
+"""A table shows so much of a name, a payload or an error. `--json` shows more."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -33,6 +33,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--after", type=int, metavar="ID", help="for failed: only jobs with a higher id")
     parser.add_argument("--count", type=int, metavar="N", help="the most rows of a table, up to 1000 (default: 50)")
     connection.add_arguments(parser)
+
+
+def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+    """Parse raftctl's command line. argparse alone would refuse ids after an option, as in `retry --server a 17`."""
+    options, rest = parser.parse_known_args(words)
+    if not all(map(str.isdecimal, rest)):
+        return parser.parse_args(words)
+    options.ids = [*options.ids, *map(int, rest)]
+    return options
 
 
 def run(options: argparse.Namespace) -> int:
@@ -82,7 +91,7 @@ def _overview(answer: Answer) -> Iterator[str]:
     )
     for number, (_, name, header, row) in enumerate(each for each in sections if each[0] in kinds):
         yield from [""] if number else []
-        rows = [(each["part"] or None, *row(each)) for each in answer[name]]
+        rows = [(each["part"] or None, _short(each["name"]), *row(each)) for each in answer[name]]
         yield from tables.table(("part", *header), rows) if rows else [f"No {name} are in use."]
         if name in answer["cut"]:
             yield f"There are more {name}; --count shows up to 1000."
@@ -94,20 +103,20 @@ def _queue(queue: Answer) -> tuple[object, ...]:
     due_s = queue["due_s"]
     first = None if due_s is None else f"due {'in' if due_s > 0 else 'for'} {tables.duration(abs(due_s))}"
     ready = f"{queue['ready']:,}+" if queue["is_ready_capped"] else queue["ready"]
-    return queue["name"] or None, queue["waiting"], ready, queue["running"], queue["failed"], first
+    return queue["waiting"], ready, queue["running"], queue["failed"], first
 
 
 def _lock(lock: Answer) -> tuple[object, ...]:
-    [first, *_] = lock["holders"] or [{"owner": None, "token": None}]
+    first = lock["holders"][0]
     others = f" and {lock['held'] - 1:,} more" if lock["held"] > 1 else ""
-    return lock["name"], f"{first['owner'] or '-'}{others}", first["token"], lock["waiting"]
+    return f"{_short(first['owner']) or '-'}{others}", first["token"], lock["waiting"]
 
 
 def _schedule(schedule: Answer) -> tuple[object, ...]:
     next_slot = None if schedule["next_s"] is None else _date(schedule["next_s"])
     when = f"{schedule['cron']} in {schedule['zone']}" if schedule["cron"] else f"every {_period(schedule['every_s'])}"
     dropped = f"{schedule['dropped']:,} slots found the queue full" if schedule["dropped"] else None
-    return schedule["name"], when, next_slot, schedule["queue"] or None, schedule["problem"] or dropped
+    return when, next_slot, _short(schedule["queue"]), schedule["problem"] or dropped
 
 
 def _period(seconds: float) -> str:
@@ -122,8 +131,8 @@ def _failed(answer: Answer) -> Iterator[str]:
     header = ("part", "queue", "id", "failed at (UTC)", "attempts", "payload", "error")
     rows = [
         (
-            *(job["part"] or None, job["queue"] or None, str(job["id"]), _date(job["time_s"]), job["attempts"]),
-            *(text[:MAX_COLUMNS] + "..." * (len(text) > MAX_COLUMNS) for text in (job["payload"], job["error"])),
+            *(job["part"] or None, _short(job["queue"]), str(job["id"]), _date(job["time_s"]), job["attempts"]),
+            *(_short(job["payload"]), _short(job["error"])),
         )
         for job in jobs
     ]
@@ -131,6 +140,10 @@ def _failed(answer: Answer) -> Iterator[str]:
     if answer["is_cut"]:
         more = ["--part", jobs[-1]["part"], "--queue", jobs[-1]["queue"], "--after", str(jobs[-1]["id"])]
         yield tables.printable(f"There are more. The last queue goes on with {shlex.join(more)}")
+
+
+def _short(text: str) -> str | None:
+    return text[:MAX_COLUMNS] + "..." * (len(text) > MAX_COLUMNS) or None
 
 
 def _date(time_s: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import errno
 import os
 import re
@@ -87,7 +88,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(refuse=parser.error)
 
 
-def parse_with_command(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
     """Parse raftctl's command line. `command` gets all words after the first `--`; argparse would drop a later `--`."""
     end = words.index("--") if "--" in words else len(words)
     options, unknown = parser.parse_known_args(words[:end])
@@ -199,10 +200,13 @@ class _LockedRun:
         outcome = await self._run_command(*taken)
         if outcome.status is None and not outcome.errno:
             self._screen.say(f"lost the lock {self._name!r}, and ended the command: {self._why_lost}")
+            # A renewal may have come too late for the command.
+            with contextlib.suppress(TxraftError):
+                await self._ask("release", 0, claim=self._claim)
             return LOST
         await self._release()
         if outcome.left_behind:
-            self._screen.say(f"the command has ended; ended {outcome.left_behind} of its processes that were left")
+            self._screen.say(f"ended the processes that the command has left behind: {outcome.left_behind}")
         if outcome.status is None:
             return _not_started(self._screen, self._options.command[0], outcome.errno)
         return outcome.status

@@ -49,7 +49,7 @@ The module and the line of help for each command.
 
 A module with one command has `add_arguments(parser)` and `run(options)`. One with several has `add_NAME_arguments` and
 `NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for. It may
-also raise an exception; see `mistakes`.
+also raise an exception; see `mistakes`. Where argparse isn't enough, a module also has `parse_words(parser, words)`.
 """
 
 
@@ -97,11 +97,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     words = sys.argv[1:] if arguments is None else arguments
     wanted = [word for word in words if not word.startswith("-")][:1]
     try:
-        if wanted == ["lock"]:
-            from txraft.admin.cli.lock import parse_with_command
-
-            return parse_with_command(make_parser(wanted), words)
-        return make_parser(wanted).parse_args(words)
+        parser = make_parser(wanted)
+        module = sys.modules.get(COMMANDS[wanted[0]][0]) if wanted and wanted[0] in COMMANDS else None
+        options: argparse.Namespace = getattr(module, "parse_words", argparse.ArgumentParser.parse_args)(parser, words)
+        return options
     except SystemExit as end:
         # For a monitor, 2 would mean that the cluster is unavailable.
         if end.code and wanted == ["health"]:

@@ -22,7 +22,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import psutil
@@ -115,26 +115,20 @@ class _Watch:
             return Outcome(None, errno=error.errno or 0)
         os.setsid()
         self._pid = process.pid
-        while self._reap() and self._status is None and now() < self._term_at:
+        while _has_children(self._note_end) and self._status is None and now() < self._term_at:
             self._listen()
         status, linger_until = self._status, now() + LINGER_S
-        while self._reap() and now() < min(linger_until, self._term_at):
+        while _has_children() and now() < min(linger_until, self._term_at):
             self._listen()
         count = _end_descendants(min(now() + self._grace_s, self._kill_at))
         # Otherwise `Popen` would warn that nobody has waited.
         process.wait()
         return Outcome(status, 0 if status is None else count)
 
-    def _reap(self) -> bool:
-        """Collect the children that have ended. Return whether others are left."""
-        try:
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] == self._pid:
-                    code = os.waitstatus_to_exitcode(ended[1])
-                    self._status = code if code >= 0 else 128 - code
-        except ChildProcessError:
-            return False
-        return True
+    def _note_end(self, pid: int, status: int) -> None:
+        if pid == self._pid and self._status is None:
+            code = os.waitstatus_to_exitcode(status)
+            self._status = code if code >= 0 else 128 - code
 
     def _listen(self) -> None:
         """Wait a moment for lines from raftctl, and obey them."""
@@ -155,20 +149,32 @@ class _Watch:
 
 def _end_descendants(kill_at: float) -> int:
     """Send SIGTERM to all descendants, and SIGKILL from `kill_at` on. Return their number when all have ended."""
-    left = first = _descendants()
+    left = _descendants()
+    count = sum(map(_is_alive, left))
     # A stopped process handles SIGTERM only when it continues.
     _signal(left, signal.SIGTERM, signal.SIGCONT)
-    while left:
+    # A list of processes may miss one that is just forking. The kernel's word on our children doesn't.
+    while _has_children() or any(map(_is_alive, left)):
         if now() >= kill_at:
             _signal(left, signal.SIGKILL)
         time.sleep(POLL_S / 5)
         # Outside of Linux, an orphan is no longer a descendant.
-        left = [*filter(_is_alive, {*left, *_descendants()})]
-    return len(first)
+        left = [*{*filter(_is_alive, left), *_descendants()}]
+    return count
+
+
+def _has_children(on_end: Callable[[int, int], None] = lambda pid, status: None) -> bool:
+    """Collect the children that have ended, and return whether others are left."""
+    try:
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            on_end(*ended)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _descendants() -> list[psutil.Process]:
-    return [*filter(_is_alive, psutil.Process().children(recursive=True))]
+    return psutil.Process().children(recursive=True)
 
 
 def _is_alive(process: psutil.Process) -> bool:
