@@ -219,7 +219,7 @@ def test_set_without_a_value_removes_a_key():
 
 def test_a_misspelt_variable_is_named():
     assert problem(TXRAFT_DATADIR="/data") == "TXRAFT_DATADIR: unknown variable; did you mean TXRAFT_DATA_DIR?"
-    for name in ("TXRAFT_VERSION", "TXRAFT_TOKEN"):
+    for name in ("TXRAFT_VERSION", "TXRAFT_SECRET"):
         [warning] = parse(**{name: "1"}).warnings
         assert warning.startswith(f"{name}: this variable is ignored")
 
