@@ -214,10 +214,12 @@ def render_class(node: ast.ClassDef, path: pathlib.Path, without: Sequence[str])
                 text = docstring(member, full_name, path)
                 members += describe("property", name, text, annotation=Annotations(path).of(member.returns))
             else:
-                skip_self = bool(member.args.args) and member.args.args[0].arg in ("self", "cls")
+                # The methods of an interface have no `self`.
+                first = [*member.args.posonlyargs, *member.args.args][:1]
+                skip_self = any(argument.arg in ("self", "cls") for argument in first)
                 heading = name + signature(member, path, skip_self)
                 members += describe("method", heading, docstring(member, full_name, path))
-        elif text:
+        elif text or any("Enum" in ast.unparse(base) for base in node.bases):
             members += describe("attribute", name, text)
         elif isinstance(member, ast.Assign) and "Attribute(" in ast.unparse(member.value):
             logger.warning("%s.%s has no docstring", node.name, name, location=f"{path}:{member.lineno}")

@@ -39,6 +39,8 @@ NAVIGATION = {
         "typed-machine",
         "clients",
         "locks",
+        "jobs",
+        "coordinator",
         "embed",
         "state-machine",
         "sessions",
