@@ -8,6 +8,7 @@ The commands of the manhole: the grammar of a line, the table of commands, and r
 from __future__ import annotations
 
 import ast
+import functools
 import inspect
 import re
 import warnings
@@ -124,23 +125,23 @@ class Command:
     """
     One command, with its help.
 
-    The signature of `run` says which arguments the command takes: strings and integers. `run` returns the lines to
-    show, or a Deferred of them.
+    `run` is a method of `Commands`. Its signature says which arguments the command takes: strings and integers. It
+    returns the lines to show, or a Deferred of them.
     """
 
-    name: str
     usage: str
     summary: str
     details: str
     run: Callable[..., Lines | Deferred[Lines]]
 
-    def bind(self, call: Call) -> inspect.BoundArguments:
+    def bind(self, commands: Commands, call: Call) -> Callable[[], Any]:
         """
-        Return the arguments of `call` for `run`.
+        Return `run` with the arguments of `call`.
 
         :raises BadRequest: they don't fit. The message doesn't repeat them.
         """
-        signature = inspect.signature(self.run, eval_str=True)
+        run = functools.partial(self.run, commands)
+        signature = inspect.signature(run, eval_str=True)
         try:
             bound = signature.bind(*call.positional, **call.named)
         except TypeError:
@@ -151,85 +152,35 @@ class Command:
             # Compare the exact type: True is an int, too.
             if any(type(each) is not parameter.annotation for each in values):
                 raise BadRequest(f"expected {self.usage}")
-        return bound
+        return functools.partial(run, *bound.args, **bound.kwargs)
+
+
+_COMMANDS: dict[str, Command] = {}
+"""By name, in the order of the help."""
+
+
+def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[..., Any]], None]:
+    """Make a method of `Commands` the command with which `usage` begins."""
+
+    def register(run: Callable[..., Any]) -> None:
+        _COMMANDS[usage.partition("(")[0]] = Command(usage, summary, "\n".join(details), run)
+
+    return register
 
 
 _LEADER_ONLY = "Only the leader can do this.\nYou can leave out a server's port if it is the same as this server's."
 _TAKES_TIME = "You get the prompt back at once. The result appears when there is one."
 
 
+@attrs.frozen
 class Commands:
     """The commands of one server, for all its users."""
 
-    def __init__(self, operations: Operations) -> None:
-        self.operations = operations
-        self._commands = {command.name: command for command in (*self._read_only(), *self._changing())}
-
-    def _read_only(self) -> tuple[Command, ...]:
-        return (
-            Command("help", 'help("command")', "list the commands, or explain one", "", self._help),
-            Command("status", "status()", "show what this server is doing", "", self._status),
-            Command("members", "members()", "list the members, as this server knows them", "", self._members),
-            Command("why", "why()", "list what this server is waiting for", "", self._why),
-            Command(
-                "log",
-                "log(first, count)",
-                "show log entries, but not their content",
-                "Starts at index `first` and shows `count` entries. By default, it shows the last 20.",
-                self._log,
-            ),
-        )
-
-    def _changing(self) -> tuple[Command, ...]:
-        return (
-            Command(
-                "add_server",
-                'add_server("host:port", ...)',
-                "add voters",
-                f"New servers get a vote when they have caught up.\n{_LEADER_ONLY}\n{_TAKES_TIME}",
-                self._add,
-            ),
-            Command(
-                "add_learner",
-                'add_learner("host:port", ...)',
-                "add learners",
-                f"Learners receive the log, but have no vote.\n{_LEADER_ONLY}\n{_TAKES_TIME}",
-                self._add_learner,
-            ),
-            Command("remove_server", 'remove_server("host:port", ...)', "remove servers", _LEADER_ONLY, self._remove),
-            Command(
-                "replace_server",
-                'replace_server("old:port", "new:port")',
-                "replace a server with a new one, in one change",
-                f"The old server may be dead.\n{_LEADER_ONLY}\n{_TAKES_TIME}",
-                self._replace,
-            ),
-            Command(
-                "move_server",
-                'move_server("host:port", "new:port")',
-                "tell the cluster a server's new address",
-                f"The server keeps its name, its role and its data.\n{_LEADER_ONLY}",
-                self._move,
-            ),
-            Command(
-                "snapshot",
-                "snapshot()",
-                "take a snapshot on this server",
-                f"Servers also do this by themselves, see snapshot_log_bytes in raft.conf.\n{_TAKES_TIME}",
-                self._snapshot,
-            ),
-            Command(
-                "transfer",
-                'transfer("host:port")',
-                "hand the leadership over to another voter",
-                f"{_LEADER_ONLY}\n{_TAKES_TIME}",
-                self._transfer,
-            ),
-        )
+    operations: Operations
 
     def names(self) -> list[str]:
         """Return the names of all commands, in the order of the help."""
-        return list(self._commands)
+        return list(_COMMANDS)
 
     def prepare(self, call: Call) -> Callable[[], Deferred[Lines]]:
         """
@@ -237,10 +188,8 @@ class Commands:
 
         :raises BadRequest: the command is unknown, or takes other arguments. The message doesn't repeat them.
         """
-        command = self._find(call.name)
-        bound = command.bind(call)
-        run: Callable[..., Any] = command.run
-        return lambda: maybeDeferred(run, *bound.args, **bound.kwargs)
+        run = self._find(call.name).bind(self, call)
+        return lambda: maybeDeferred(run)
 
     def summary(self, name: str) -> str:
         """Return usage and summary of a known command."""
@@ -248,50 +197,94 @@ class Commands:
         return f"{found.usage}: {found.summary}."
 
     def _find(self, name: str) -> Command:
-        if name not in self._commands:
+        if name not in _COMMANDS:
             raise BadRequest("unknown command; type help for a list")
-        return self._commands[name]
+        return _COMMANDS[name]
 
+    @_command('help("command")', "list the commands, or explain one")
     def _help(self, command: str = "") -> Lines:
         if command:
             return [self.summary(command), *self._find(command).details.splitlines()]
-        width = max(len(each.usage) for each in self._commands.values())
+        width = max(len(each.usage) for each in _COMMANDS.values())
         return [
-            *(f"{each.usage:{width}}  {each.summary}" for each in self._commands.values()),
+            *(f"{each.usage:{width}}  {each.summary}" for each in _COMMANDS.values()),
             f"{'quit':{width}}  close this connection",
             "You can leave out parentheses, commas and quotes, except in Python mode.",
         ]
 
+    @_command("status()", "show what this server is doing")
     def _status(self) -> Lines:
         return tables.status(self.operations.status())
 
+    @_command("members()", "list the members, as this server knows them")
     def _members(self) -> Lines:
         return tables.members(self.operations.members())
 
+    @_command("why()", "list what this server is waiting for")
     def _why(self) -> Lines:
         return tables.why(self.operations.why())
 
+    @_command(
+        "log(first, count)",
+        "show log entries, but not their content",
+        "Starts at index `first` and shows `count` entries. By default, it shows the last 20.",
+    )
     def _log(self, first: int = 0, count: int = 20) -> Lines:
         return tables.log(self.operations.log(first or None, count))
 
+    @_command(
+        'add_server("host:port", ...)',
+        "add voters",
+        "New servers get a vote when they have caught up.",
+        _LEADER_ONLY,
+        _TAKES_TIME,
+    )
     def _add(self, *servers: str) -> Deferred[Lines]:
         return self.operations.change(add=servers).addCallback(_show_members)
 
+    @_command(
+        'add_learner("host:port", ...)',
+        "add learners",
+        "Learners receive the log, but have no vote.",
+        _LEADER_ONLY,
+        _TAKES_TIME,
+    )
     def _add_learner(self, *servers: str) -> Deferred[Lines]:
         return self.operations.change(learners=servers).addCallback(_show_members)
 
+    @_command('remove_server("host:port", ...)', "remove servers", _LEADER_ONLY)
     def _remove(self, *servers: str) -> Deferred[Lines]:
         return self.operations.change(remove=servers).addCallback(_show_members)
 
+    @_command(
+        'replace_server("old:port", "new:port")',
+        "replace a server with a new one, in one change",
+        "The old server may be dead.",
+        _LEADER_ONLY,
+        _TAKES_TIME,
+    )
     def _replace(self, old: str, new: str) -> Deferred[Lines]:
         return self.operations.change(replace={old: new}).addCallback(_show_members)
 
+    @_command(
+        'move_server("host:port", "new:port")',
+        "tell the cluster a server's new address",
+        "The server keeps its name, its role and its data.",
+        _LEADER_ONLY,
+    )
     def _move(self, server: str, address: str) -> Deferred[Lines]:
         return self.operations.change(move={server: address}).addCallback(_show_members)
 
+    @_command(
+        "snapshot()",
+        "take a snapshot on this server",
+        "Servers also do this by themselves, see snapshot_log_bytes in raft.conf.",
+        _TAKES_TIME,
+    )
     def _snapshot(self) -> Deferred[Lines]:
         return self.operations.snapshot().addCallback(tables.snapshot)
 
+    @_command('transfer("host:port")', "hand the leadership over to another voter", _LEADER_ONLY, _TAKES_TIME)
     def _transfer(self, server: str) -> Deferred[Lines]:
         return self.operations.transfer(server).addCallback(_show_members)
 
@@ -333,7 +326,6 @@ class CommandRunner:
         """:param show: shows a line to the user. It may be called at any time, for progress."""
         self.user = user
         self.commands = commands
-        self._clock = clock
         self._show = show
         self._running = 0
         self._last_progress = ""
