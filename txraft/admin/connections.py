@@ -1,4 +1,4 @@
-"""Connections to a port of the admin HTTP or the manhole: a limit on their number, and closing all of them."""
+"""Connections to a port of the admin HTTP or the manhole: the port's service, and a limit on their number."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IAddress, IReactorTime
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
+from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime, IStreamServerEndpoint
 from twisted.internet.protocol import Factory
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 
@@ -91,3 +92,36 @@ class Connections(WrappingFactory):
         """Close the remaining connections without sending their data."""
         for protocol in list(self.protocols):
             protocol.abortConnection()
+
+
+class PortService(Service):
+    """One port. It calls `make_connections` when it starts, because only then is there a data directory."""
+
+    def __init__(
+        self, endpoint: IStreamServerEndpoint, clock: IReactorTime, make_connections: Callable[[], Connections]
+    ) -> None:
+        self._endpoint = endpoint
+        self._clock = clock
+        self._make_connections = make_connections
+        self._port: IListeningPort | None = None
+
+    def startService(self) -> None:
+        """Listen on the port. Raises the errors of `make_connections`."""
+        super().startService()
+        self._connections = self._make_connections()
+        self._endpoint.listen(self._connections).addCallback(self._listens)
+
+    def _listens(self, port: IListeningPort) -> None:
+        self._port = port
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop listening, and close all connections when `_drain` has fired."""
+        super().stopService()
+        port, self._port = self._port, None
+        if port is None:
+            return gatherResults([])
+        closed = maybeDeferred(port.stopListening)
+        return gatherResults([closed, self._drain().addCallback(lambda _: self._connections.finish(self._clock))])
+
+    def _drain(self) -> Deferred[None]:
+        return succeed(None)

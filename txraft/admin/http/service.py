@@ -10,9 +10,8 @@ from __future__ import annotations
 import socket
 from typing import Any
 
-from twisted.application.service import Service
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IListeningPort, IPushProducer, IReactorTime, IStreamServerEndpoint
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime, IStreamServerEndpoint
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http import Request
@@ -21,7 +20,7 @@ from twisted.web.server import NOT_DONE_YET, Site
 from twisted.web.server import Request as SiteRequest
 from zope.interface import implementer
 
-from txraft.admin.connections import Connections, peer_name
+from txraft.admin.connections import Connections, PortService, peer_name
 from txraft.admin.http import FILE_TYPE
 from txraft.admin.http.api import api_endpoints, document_endpoint
 from txraft.admin.http.endpoints import (
@@ -66,35 +65,18 @@ def host_names(server_id: str, admin_address: str) -> frozenset[str]:
     return frozenset([*hosts, socket.gethostname().lower()])
 
 
-class HttpService(Service):
+class HttpService(PortService):
     """Serves a resource on one port."""
 
     def __init__(self, reactor: Any, resource: AdminResource, endpoint: IStreamServerEndpoint) -> None:
-        self._reactor = reactor
-        self._endpoint = endpoint
+        connections = Connections(AdminSite(resource, reactor), MAX_CONNECTIONS, resource.is_serving)
+        super().__init__(endpoint, reactor, lambda: connections)
         self.resource = resource
-        self._connections = Connections(AdminSite(resource, reactor), MAX_CONNECTIONS, resource.is_serving)
-        self._port: IListeningPort | None = None
 
-    def startService(self) -> None:
-        """Listen on the port."""
-        super().startService()
-        self._endpoint.listen(self._connections).addCallback(self._listens)
-
-    def _listens(self, port: IListeningPort) -> None:
-        self._port = port
-
-    def stopService(self) -> Deferred[Any]:
-        """Stop listening, cut downloads, answer all other requests, and then close the connections."""
-        super().stopService()
-        port, self._port = self._port, None
-        if port is None:
-            return gatherResults([])
-        closed = maybeDeferred(port.stopListening)
+    def _drain(self) -> Deferred[None]:
+        """Cut downloads, and answer all other requests. The node is stopping, too, and decides each pending change."""
         self.resource.cut_files()
-        # The node is stopping, too, and decides each pending change.
-        answered = self.resource.when_idle().addCallback(lambda _: self._connections.finish(self._reactor))
-        return gatherResults([closed, answered])
+        return self.resource.when_idle()
 
 
 class AdminService(HttpService):

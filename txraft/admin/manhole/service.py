@@ -6,17 +6,15 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
-from twisted.application.service import Service
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
-from twisted.internet.interfaces import IListeningPort, IReactorTime, IStreamServerEndpoint
+from twisted.internet.interfaces import IReactorTime, IStreamServerEndpoint
 from twisted.internet.protocol import Factory
 
-from txraft.admin.connections import Connections
+from txraft.admin.connections import Connections, PortService
 from txraft.admin.manhole.commands import Commands, User
 from txraft.admin.manhole.passwords import Gatekeeper, RunInThread, read_passwords
 from txraft.admin.manhole.python_mode import PythonTerminal
 from txraft.admin.manhole.telnet import TelnetFactory
-from txraft.admin.manhole.terminal import AdminTerminal, MakeTerminal
+from txraft.admin.manhole.terminal import AdminTerminal
 from txraft.admin.operations import Operations
 from txraft.errors import ConfigError
 
@@ -32,7 +30,7 @@ class Manhole:
     mode: str
     max_connections: int
 
-    def by_telnet(self, port: IStreamServerEndpoint, password_file: str, run_in_thread: RunInThread) -> ManholeService:
+    def by_telnet(self, port: IStreamServerEndpoint, password_file: str, run_in_thread: RunInThread) -> PortService:
         """
         Return the service for telnet.
 
@@ -41,15 +39,11 @@ class Manhole:
         """
         read_passwords(password_file)
         gatekeeper = Gatekeeper(password_file, self.clock, run_in_thread)
+        return self._service(port, lambda: TelnetFactory(gatekeeper, self._make_terminal, self.clock))
 
-        def make_factory() -> Factory:
-            return TelnetFactory(gatekeeper, self._make_terminal(Commands(self.operations)), self.clock)
-
-        return ManholeService(port, make_factory, self.max_connections, self.clock)
-
-    def by_ssh(self, port: IStreamServerEndpoint, host_key: str, authorized_keys: str) -> ManholeService:
+    def by_ssh(self, port: IStreamServerEndpoint, host_key: str, authorized_keys: str) -> PortService:
         """
-        Return the service for ssh. If there is no host key, the service makes one when it starts.
+        Return the service for ssh. If there is no host key, the service makes one when it starts, or raises `OSError`.
 
         :raises ConfigError: a file can't be used, or the extra `ssh` isn't installed.
         """
@@ -63,57 +57,17 @@ class Manhole:
         ssh.read_host_key(host_key)
 
         def make_factory() -> Factory:
-            commands = Commands(self.operations)
-            context = ssh.Context(commands, self._make_terminal(commands), self.clock)
+            context = ssh.Context(Commands(self.operations), self._make_terminal, self.clock)
             key = ssh.read_host_key(host_key) or ssh.make_host_key(host_key)
             return ssh.SSHFactory(key, authorized_keys, context)
 
-        return ManholeService(port, make_factory, self.max_connections, self.clock)
+        return self._service(port, make_factory)
 
-    def _make_terminal(self, commands: Commands) -> MakeTerminal:
-        def make(user: User) -> Any:
-            return _TERMINALS[self.mode](user, commands, self.clock)
+    def _service(self, port: IStreamServerEndpoint, make_factory: Callable[[], Factory]) -> PortService:
+        def make_connections() -> Connections:
+            return Connections(make_factory(), self.max_connections, lambda each: each.wrappedProtocol.is_logged_in)
 
-        return make
+        return PortService(port, self.clock, make_connections)
 
-
-class ManholeService(Service):
-    """One port of the manhole. It calls `make_factory` when it starts, because only then is there a data directory."""
-
-    def __init__(
-        self,
-        port: IStreamServerEndpoint,
-        make_factory: Callable[[], Factory],
-        max_connections: int,
-        clock: IReactorTime,
-    ) -> None:
-        self._port = port
-        self._make_factory = make_factory
-        self._max_connections = max_connections
-        self._clock = clock
-        self._connections: Connections | None = None
-        self._listening: IListeningPort | None = None
-
-    def startService(self) -> None:
-        """
-        Listen on the port.
-
-        :raises ConfigError: a file can't be used.
-        :raises OSError: the host key can't be written.
-        """
-        super().startService()
-        self._connections = Connections(
-            self._make_factory(), self._max_connections, lambda connection: connection.wrappedProtocol.is_logged_in
-        )
-        self._port.listen(self._connections).addCallback(self._listens)
-
-    def _listens(self, listening: IListeningPort) -> None:
-        self._listening = listening
-
-    def stopService(self) -> Deferred[Any]:
-        """Stop listening, and close all connections."""
-        super().stopService()
-        listening, self._listening = self._listening, None
-        if listening is None or self._connections is None:
-            return gatherResults([])
-        return gatherResults([maybeDeferred(listening.stopListening), self._connections.finish(self._clock)])
+    def _make_terminal(self, user: User) -> Any:
+        return _TERMINALS[self.mode](user, Commands(self.operations), self.clock)

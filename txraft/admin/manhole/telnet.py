@@ -10,7 +10,7 @@ import struct
 from typing import Any
 
 from twisted.conch.telnet import ECHO, IAC, NAWS, SGA, Telnet
-from twisted.internet.interfaces import IAddress, IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.protocol import Factory, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -222,11 +222,4 @@ class TelnetFactory(Factory):
     noisy = False
 
     def __init__(self, gatekeeper: Gatekeeper, make_terminal: MakeTerminal, clock: IReactorTime) -> None:
-        self._gatekeeper = gatekeeper
-        self._make_terminal = make_terminal
-        self._clock = clock
-
-    def buildProtocol(self, addr: IAddress | None) -> TelnetConsole:
-        console = TelnetConsole(self._gatekeeper, self._make_terminal, self._clock)
-        console.factory = self
-        return console
+        self.protocol = lambda: TelnetConsole(gatekeeper, make_terminal, clock)
