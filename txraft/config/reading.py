@@ -135,17 +135,16 @@ def _are_apart(key: str, other: str, config: Config) -> bool:
     )
 
 
+def _below(key: str, other: str, margin: int, why: str) -> Rule:
+    """Return the rule that `key` is at least `margin` less than `other`. `why` ends the message."""
+    words = {0: "not be more than", 1: "be less than"}.get(margin, f"be at least {show_size(margin)} less than")
+    problem = f"{{0}} must {words} {{1}}{why}"
+    return Rule((key, other), lambda config: getattr(config, key) + margin <= getattr(config, other), problem)
+
+
 _RULES = (
-    Rule(
-        ("min_election_timeout", "max_election_timeout"),
-        lambda config: config.min_election_timeout < config.max_election_timeout,
-        "{0} must be less than {1}, or servers keep campaigning at the same time",
-    ),
-    Rule(
-        ("heartbeat_rate", "min_election_timeout"),
-        lambda config: config.heartbeat_rate < config.min_election_timeout,
-        "{0} must be less than {1}, or followers campaign against a healthy leader",
-    ),
+    _below("min_election_timeout", "max_election_timeout", 1, ", or servers keep campaigning at the same time"),
+    _below("heartbeat_rate", "min_election_timeout", 1, ", or followers campaign against a healthy leader"),
     Rule(
         ("fsync", "accept_data_loss"),
         lambda config: config.fsync or config.accept_data_loss,
@@ -182,31 +181,11 @@ _RULES = (
         lambda config: _may_be_directory(config.data_dir),
         "{0} can't be a directory, because there is a file of this name, or a parent is a file; use another path",
     ),
-    Rule(
-        ("max_append_bytes", "max_message_bytes"),
-        lambda config: config.max_append_bytes + ENVELOPE_BYTES <= config.max_message_bytes,
-        f"{{0}} must be at least {show_size(ENVELOPE_BYTES)} less than {{1}}, or followers refuse the message",
-    ),
-    Rule(
-        ("max_command_bytes", "max_message_bytes"),
-        lambda config: config.max_command_bytes + ENVELOPE_BYTES <= config.max_message_bytes,
-        f"{{0}} must be at least {show_size(ENVELOPE_BYTES)} less than {{1}}, or long commands can't be replicated",
-    ),
-    Rule(
-        ("max_command_bytes", "max_uncommitted_bytes"),
-        lambda config: config.max_command_bytes + ENVELOPE_BYTES <= config.max_uncommitted_bytes,
-        f"{{0}} must be at least {show_size(ENVELOPE_BYTES)} less than {{1}}, or long commands are always refused",
-    ),
-    Rule(
-        ("max_append_bytes", "max_inflight_bytes"),
-        lambda config: config.max_append_bytes <= config.max_inflight_bytes,
-        "{0} must not be more than {1}",
-    ),
-    Rule(
-        ("max_message_bytes", "max_peer_queue_bytes"),
-        lambda config: config.max_message_bytes <= config.max_peer_queue_bytes,
-        "{0} must not be more than {1}, or long messages can't be sent",
-    ),
+    _below("max_append_bytes", "max_message_bytes", ENVELOPE_BYTES, ", or followers refuse the message"),
+    _below("max_command_bytes", "max_message_bytes", ENVELOPE_BYTES, ", or long commands can't be replicated"),
+    _below("max_command_bytes", "max_uncommitted_bytes", ENVELOPE_BYTES, ", or long commands are always refused"),
+    _below("max_append_bytes", "max_inflight_bytes", 0, ""),
+    _below("max_message_bytes", "max_peer_queue_bytes", 0, ", or long messages can't be sent"),
     Rule(
         ("manhole_port", "manhole_password_file"),
         lambda config: config.manhole_port is None or config.manhole_password_file is not None,
@@ -218,11 +197,7 @@ _RULES = (
         "{0} needs manhole_authorized_keys, or nobody can log in",
     ),
     *(
-        Rule(
-            (one[0], other[0]),
-            functools.partial(_can_both_listen, one, other),
-            _SAME_PORT,
-        )
+        Rule((one[0], other[0]), functools.partial(_can_both_listen, one, other), _SAME_PORT)
         for one, other in itertools.combinations(_PORTS, 2)
     ),
 )

@@ -178,14 +178,6 @@ def _whole_number(text: str) -> int | None:
     return int(re.sub("[_, ]", "", text)) if _WHOLE.fullmatch(text) else None
 
 
-def _parse_whole(text: str, minimum: int, maximum: int, allowed: str) -> int:
-    value = _whole_number(text)
-    if value is None:
-        raise ValueError(f"is not a whole number; use {allowed}")
-    _check_range(value, minimum, maximum, allowed)
-    return value
-
-
 def _amount(text: str, units: Mapping[str, int]) -> Decimal | None:
     """Return a whole number, or a number with one of `units` in the smallest of them. None if `text` is neither."""
     if (number := _whole_number(text)) is not None:
@@ -194,17 +186,23 @@ def _amount(text: str, units: Mapping[str, int]) -> Decimal | None:
     return Decimal(match[1]) * units[match[2]] if match and match[2] in units else None
 
 
-def _check_range(value: int, minimum: int, maximum: int, allowed: str) -> None:
-    if value < minimum:
-        raise ValueError(f"is too small; use {allowed}")
-    if value > maximum:
-        raise ValueError(f"is too large; use {allowed}")
+def _in_range(value: int, minimum: int, maximum: int, allowed: str) -> int:
+    if not minimum <= value <= maximum:
+        raise ValueError(f"is too {'small' if value < minimum else 'large'}; use {allowed}")
+    return value
 
 
 def whole(minimum: int, maximum: int) -> Kind:
     """Return the kind of whole numbers from `minimum` to `maximum`."""
     allowed = f"{minimum} to {maximum}"
-    return Kind(f"A number from {allowed}", lambda text: _parse_whole(text, minimum, maximum, allowed))
+
+    def parse(text: str) -> int:
+        value = _whole_number(text)
+        if value is None:
+            raise ValueError(f"is not a whole number; use {allowed}")
+        return _in_range(value, minimum, maximum, allowed)
+
+    return Kind(f"A number from {allowed}", parse)
 
 
 def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int = 0) -> Kind:
@@ -215,8 +213,7 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
         value = _amount(text, _MILLISECONDS)
         if value is None or value != int(value):
             raise ValueError(f"is not a time in whole milliseconds; use {allowed}, such as 150ms, 1.5s or 2min")
-        _check_range(int(value), minimum, maximum, allowed)
-        return int(value)
+        return _in_range(int(value), minimum, maximum, allowed)
 
     return Kind(f"A time from {allowed}", parse, plausible_ms)
 
@@ -237,8 +234,7 @@ def size(minimum: int, maximum: int = 1 << 40) -> Kind:
             raise ValueError(f"is ambiguous; write {text.upper()}B for powers of 1000, or {text.upper()}iB for 1024")
         if value is None:
             raise ValueError(f"is not a size; use {allowed}, such as 4096, 64 KiB or 1.5 MB")
-        _check_range(int(value), minimum, maximum, allowed)
-        return int(value)
+        return _in_range(int(value), minimum, maximum, allowed)
 
     return Kind(f"A size from {allowed}", parse)
 
