@@ -23,11 +23,11 @@ from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client import AdminClient
 from txraft.admin.problems import NotSaved
+from txraft.config.embedded import as_overrides
 from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import find_state_machine, id_of, is_typed_state
 from txraft.config.reading import load_config, parse_config
 from txraft.config.sources import FILE_VARIABLE, default_file
-from txraft.config.values import in_quotes
 from txraft.core.cluster_id import first_epoch
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
@@ -44,7 +44,6 @@ from txraft.storage.stopped import NewServer, Paths, ReadOnlyFiles, Restoration
 
 
 def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl snapshot`."""
     parser.description = (
         "Take a snapshot on one server now, and wait until it is on that server's disk. Servers also take snapshots by "
         "themselves; see snapshot_log_bytes in raft.conf."
@@ -54,7 +53,6 @@ def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl backup`."""
     parser.description = (
         "Save the state of a running cluster to FILE, and check the file. It has every write that was acknowledged "
         "before the command began. `raftctl restore` creates a new cluster from it."
@@ -79,7 +77,6 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
 
 
 def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl restore`."""
     parser.description = (
         "Create the data directory of a new cluster from a backup. Works without a running server. Start the server "
         "afterwards: it is a cluster of one. Then add others with `raftctl add`. Existing data is never changed."
@@ -112,7 +109,6 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def snapshot(options: argparse.Namespace) -> int:
-    """Run `raftctl snapshot`. Return the exit status."""
     return connection.run(options, lambda client, screen: take_snapshot(client, screen, options.member))
 
 
@@ -127,7 +123,6 @@ async def take_snapshot(client: AdminClient, screen: Screen, member: str | None)
 
 
 def backup(options: argparse.Namespace) -> int:
-    """Run `raftctl backup`. Return the exit status."""
     return connection.run(
         options,
         lambda client, screen: save(client, screen, options.file, options.member, options.force, FileSystem()),
@@ -145,12 +140,9 @@ async def save(
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
     try:
-        file = BackupFile(screen, path, is_forced, files)
-        try:
+        with contextlib.closing(BackupFile(screen, path, is_forced, files)) as file:
             await client.backup(file, member)
             saved = file.commit()
-        finally:
-            file.close()
     except StorageError as error:
         raise NotSaved(str(error)) from error
     meta = saved.meta
@@ -170,7 +162,7 @@ async def save(
 
 class BackupFile:
     """
-    A download in progress. The data goes to `PATH.tmp`, which `commit` renames. Always call `close`.
+    A `Download` in progress. The data goes to `PATH.tmp`, which `commit` renames. Always call `close`.
 
     :raises NotSaved: `path` exists and `is_forced` is false, or its directory doesn't exist.
     :raises StorageError: the temporary file can't be created.
@@ -200,12 +192,10 @@ class BackupFile:
             raise NotSaved(f"{self._path}: already exists; choose another name, or replace it with --force")
 
     def begin(self, size: int) -> None:
-        """See `Download`."""
         self.received, self.size = 0, size
         self._bar = self._screen.bar(size)
 
     def write(self, data: bytes) -> None:
-        """See `Download`."""
         self._files.pwrite(self._handle, self.received, data)
         self.received += len(data)
         if self._bar is not None:
@@ -266,13 +256,9 @@ def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlug
     """
     if not _is_configured(options) and options.data_dir is None:
         raise ConfigError("no data directory is given; use --config or --data-dir")
-    overrides = []
-    if options.data_dir is not None:
-        overrides.append(f"data_dir={in_quotes(os.path.abspath(options.data_dir))}")
-    if options.server_id is not None:
-        overrides.append(f"server_id={options.server_id}")
-    if options.cluster_name is not None:
-        overrides.append(f"cluster_name={options.cluster_name}")
+    data_dir = options.data_dir and os.path.abspath(options.data_dir)
+    given = {"data_dir": data_dir, "server_id": options.server_id, "cluster_name": options.cluster_name}
+    overrides = as_overrides({key: value for key, value in given.items() if value is not None})
     if not _is_configured(options):
         return parse_config("", "raft.conf", overrides)
     return load_config(options.config or default_file(), overrides, lambda wanted: str(find(wanted).name))
@@ -298,7 +284,8 @@ def restore_backup(
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
     restoration = Restoration(files, paths, config.log_segment_bytes)
     restoration.refuse_existing()
-    saved = _verified(path)
+    with _opened(path) as reader, _progress(reader.size) as show:
+        saved = reader.verify(show).meta
     if is_other_machine(saved.machine, machine) and not is_named and _is_typed(path):
         machine, blank_machine = "", None
     if is_other_machine(saved.machine, machine):
@@ -321,12 +308,6 @@ def restore_backup(
         f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with "
         "`raftctl add`. They must be empty: each further restore makes a separate cluster."
     )
-
-
-def _verified(path: str) -> SnapshotMeta:
-    """Check every checksum in the backup, and return what it contains."""
-    with _opened(path) as reader, _progress(reader.size) as show:
-        return reader.verify(show).meta
 
 
 def _is_typed(path: str) -> bool:

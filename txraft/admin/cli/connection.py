@@ -203,11 +203,9 @@ def _address_in(config: Config) -> str:
     if config.http_server_port is None:
         raise ConfigError("http_server_port is off; name another server with --server", config.file)
     host = config.http_bind_ip
-    return format_address(_loopback(host) if is_wildcard(host) else host, config.http_server_port)
-
-
-def _loopback(wildcard: str) -> str:
-    return "::1" if ipaddress.ip_address(wildcard).version == 6 else "127.0.0.1"
+    if is_wildcard(host):
+        host = "::1" if ipaddress.ip_address(host).version == 6 else "127.0.0.1"
+    return format_address(host, config.http_server_port)
 
 
 Work = Callable[[AdminClient, Screen], Awaitable[int]]

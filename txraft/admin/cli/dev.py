@@ -55,7 +55,6 @@ sys.exit(run())
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl dev`."""
     parser.description = (
         "Run a cluster on this machine until Ctrl-C, for development. The data stays in --dir for the next time."
     )
@@ -215,14 +214,8 @@ def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
     if not 1 <= base_port <= LAST_PORT - 200 - count:
         raise ValueError(f"--base-port {base_port} is out of range; use 1 to {LAST_PORT - 200 - count}")
     return [
-        Server(
-            name=f"n{number}",
-            config_path=os.path.join(directory, f"n{number}", "raft.conf"),
-            client_port=base_port + number - 1,
-            rpc_port=base_port + 100 + number - 1,
-            http_port=base_port + 200 + number - 1,
-        )
-        for number in range(1, count + 1)
+        Server(f"n{number}", os.path.join(directory, f"n{number}", "raft.conf"), port, port + 100, port + 200)
+        for number, port in enumerate(range(base_port, base_port + count), start=1)
     ]
 
 
@@ -345,10 +338,6 @@ class ServerProcess(ProcessProtocol):
         self.ended.callback(None)
 
 
-def _is_leaders(status: Answer) -> bool:
-    return status.get("role") == "leader"
-
-
 class DevCluster:
     """
     Runs `servers` from `start` to `stop`. `say` prints a line, and `advice` is what it prints when all is ready.
@@ -383,7 +372,7 @@ class DevCluster:
         deadline = self._reactor.seconds() + LEADER_TIMEOUT_S
         while not self._is_stopping and self._reactor.seconds() < deadline:
             answers = [await self._ask(process) for process in self._processes]
-            if any(map(_is_leaders, answers)) and all(answer.get("leader_id") for answer in answers):
+            if all(each.get("leader_id") for each in answers) and any(each["role"] == "leader" for each in answers):
                 self._has_leader = True
                 self._show_table(answers)
                 return
@@ -402,7 +391,7 @@ class DevCluster:
         self._say(f"{'':4}{'role':10}{'clients':17}{'servers':17}{'raftctl':17}{'pid':>7}")
         for process, answer in zip(self._processes, answers, strict=True):
             server = process.server
-            role = "leader" if _is_leaders(answer) else "follower"
+            role = "leader" if answer["role"] == "leader" else "follower"
             ports = (server.client_port, server.rpc_port, server.http_port)
             addresses = "".join(f"{f'127.0.0.1:{port}':17}" for port in ports)
             self._say(f"{server.name:4}{role:10}{addresses}{process.transport.pid:>7}")

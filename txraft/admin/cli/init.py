@@ -26,7 +26,6 @@ _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name", "metrics_port")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl init`."""
     parser.description = (
         "Without SERVER, write a raft.conf for one server on this machine. Otherwise, write a directory for each "
         "server, with its raft.conf and its certificate. Run the command again in the same place for a server that "
@@ -60,7 +59,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl init`. Return the exit status."""
     servers = list(dict.fromkeys(address for given in options.servers for address in given))
     with writing_files():
         lines = _write_cluster(options, servers) if servers else _write_one(options)

@@ -17,7 +17,6 @@ MAX_COLUMNS = 60
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl jobs`."""
     parser.usage = "%(prog)s [list | failed | retry ID ... | drop ID ...] [options]"
     parser.description = (
         "Show the queues, locks and schedules of state_machine=coordinator, or of your own machine with such parts. "
@@ -45,7 +44,6 @@ def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argpar
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl jobs`. Return the exit status."""
     given = {name: getattr(options, name) for name in ("part", "queue", "after", "count", "ids", "all")}
     given = {name: value for name, value in given.items() if value is not None and value is not False and value != []}
     if problem := _misuse(options.action, given):

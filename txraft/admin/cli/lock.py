@@ -46,7 +46,6 @@ _DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d|$)"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl lock`."""
     parser.usage = "%(prog)s NAME [options] -- COMMAND [ARGUMENT ...]"
     parser.description = (
         f"Wait for a lock, run a command, and release the lock. The fencing token is in ${TOKEN_VARIABLE}. If the lock "
@@ -126,7 +125,6 @@ class _LockScreen(Screen):
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl lock`. Return the exit status."""
     screen = _LockScreen(sys.stdout, sys.stderr)
     program = options.command[0]
     # Before anything else, so that a machine without the program doesn't use up the turn of --once-per.

@@ -19,6 +19,8 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
+import attrs
+
 from txraft.admin.cli.offline import lines, preface, with_data
 from txraft.config.plugins import command_from_text, find_state_machine
 from txraft.core.log import EntryKind, EntryRun
@@ -35,6 +37,7 @@ CHOP_WARNING = (
 )
 
 
+@attrs.frozen
 class Reader:
     """
     One session on one log.
@@ -43,32 +46,26 @@ class Reader:
     :param say: prints a line.
     """
 
-    def __init__(self, server: StoppedServer, ask: Callable[[], str], say: Callable[[str], None]) -> None:
-        self._server = server
-        self._ask = ask
-        self._say = say
-        self._commands: dict[str, tuple[bool, Callable[..., None]]] = {
-            "show": (False, self._show),
-            "append": (True, self._append),
-            "chop": (True, self._chop),
-        }
+    _server: StoppedServer
+    _ask: Callable[[], str]
+    _say: Callable[[str], None]
 
     def run(self) -> int:
         """Run commands until the input ends. Return the exit status: 0 if all of them succeeded."""
         status = 0
         while line := self._ask():
-            name, _, rest = line.strip().partition(" ")
-            if (name, rest) == ("quit", ""):
-                break
-            if not name:
-                continue
-            needs_text, command = self._commands.get(name, (not rest, self._show))
-            if needs_text != bool(rest):
-                self._say(f"expected show, append TEXT, chop INDEX or quit, not {line.strip()!r}")
-                status = 1
-                continue
             try:
-                command(*filter(None, [rest]))
+                match line.strip().split(" ", 1):
+                    case ["quit"]:
+                        break
+                    case ["show"]:
+                        self._show()
+                    case ["append", text]:
+                        self._append(text)
+                    case ["chop", word]:
+                        self._chop(word)
+                    case _ if line.strip():
+                        raise ValueError(f"expected show, append TEXT, chop INDEX or quit, not {line.strip()!r}")
             except (TxraftError, ValueError) as error:
                 self._say(str(error))
                 status = 1

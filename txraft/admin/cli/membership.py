@@ -20,7 +20,6 @@ _SERVER_HELP = "host[:rpc_port], the address for other servers (default port: th
 
 
 def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl bootstrap`."""
     parser.description = (
         "Begin a new, empty cluster although servers of `servers` are missing. Otherwise, a cluster begins by itself "
         "when all of them have answered. The missing ones are left out; add them later. Use this on one server only, "
@@ -31,13 +30,12 @@ def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl add`."""
     parser.description = (
         "Add servers to the cluster, and wait until they are members. A new server gets no vote until it has caught up "
         "with the log. If it can't catch up, the cluster stays unchanged."
     )
     parser.epilog = "Example: raftctl add 10.0.0.2 10.0.0.3 --config raft.conf"
-    _add_servers(parser)
+    parser.add_argument("servers", type=server_id, nargs="+", metavar="SERVER", help=_SERVER_HELP)
     parser.add_argument(
         "--learner",
         action="store_true",
@@ -47,18 +45,16 @@ def add_add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_remove_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl remove`."""
     parser.description = (
         "Remove servers from the cluster, and wait until that is committed. The leader can be removed, too, and the "
         "servers may be down. Removed servers keep running; stop them afterwards."
     )
     parser.epilog = "Example: raftctl remove 10.0.0.3 --config raft.conf"
-    _add_servers(parser)
+    parser.add_argument("servers", type=server_id, nargs="+", metavar="SERVER", help=_SERVER_HELP)
     _add_common(parser)
 
 
 def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl replace`."""
     parser.description = (
         "Replace servers by new ones in a single change. The old servers may be down. Each new server becomes a voter "
         "or a learner, like the old one. It gets no vote until it has caught up."
@@ -71,7 +67,6 @@ def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_move_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl move`."""
     parser.description = (
         "Tell the cluster that a member has a new address. The member keeps its data, its name and its role. Its own "
         "raft.conf needs the line server_id=SERVER."
@@ -89,7 +84,6 @@ def add_move_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_transfer_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl transfer`."""
     parser.description = (
         "Hand the leadership over to another voter, and wait until it leads. Writes wait meanwhile, instead of "
         "failing. Do this before you restart the leader."
@@ -97,10 +91,6 @@ def add_transfer_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "Example: raftctl transfer 10.0.0.2 --config raft.conf"
     parser.add_argument("target", type=server_id, metavar="SERVER", help=f"the new leader: {_SERVER_HELP}")
     _add_common(parser)
-
-
-def _add_servers(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("servers", type=server_id, nargs="+", metavar="SERVER", help=_SERVER_HELP)
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -125,50 +115,37 @@ class _Pairs(argparse.Action):
         setattr(namespace, self.dest, pairs)
 
 
-Request = Callable[[AdminClient], Deferred[Answer]]
-
-
 def bootstrap(options: argparse.Namespace) -> int:
-    """Run `raftctl bootstrap`. Return the exit status."""
     return connection.run(options, lambda client, screen: change(client, screen, client.bootstrap()))
 
 
 def add(options: argparse.Namespace) -> int:
-    """Run `raftctl add`. Return the exit status."""
-    servers = options.servers
-    if options.learner:
-        return _run(options, lambda client: client.add(servers, True), lambda client: client.plan(learners=servers))
-    return _run(options, lambda client: client.add(servers), lambda client: client.plan(add=servers))
+    planned = {"learners" if options.learner else "add": options.servers}
+    return _run(options, lambda client: client.add(options.servers, options.learner), **planned)
 
 
 def remove(options: argparse.Namespace) -> int:
-    """Run `raftctl remove`. Return the exit status."""
-    servers = options.servers
-    return _run(options, lambda client: client.remove(servers), lambda client: client.plan(remove=servers))
+    return _run(options, lambda client: client.remove(options.servers), remove=options.servers)
 
 
 def replace(options: argparse.Namespace) -> int:
-    """Run `raftctl replace`. Return the exit status."""
-    pairs = options.servers
-    return _run(options, lambda client: client.replace(pairs), lambda client: client.plan(replace=pairs))
+    return _run(options, lambda client: client.replace(options.servers), replace=options.servers)
 
 
 def move(options: argparse.Namespace) -> int:
-    """Run `raftctl move`. Return the exit status."""
-    pairs = options.servers
-    return _run(options, lambda client: client.move(pairs), lambda client: client.plan(move=pairs))
+    return _run(options, lambda client: client.move(options.servers), move=options.servers)
 
 
 def transfer(options: argparse.Namespace) -> int:
-    """Run `raftctl transfer`. Return the exit status."""
     if options.plan:
         return connection.run(options, lambda client, screen: plan_transfer(client, screen, options.target))
     return connection.run(options, lambda client, screen: change(client, screen, client.transfer(options.target)))
 
 
-def _run(options: argparse.Namespace, request: Request, dry_run: Request) -> int:
+def _run(options: argparse.Namespace, request: Callable[[AdminClient], Deferred[Answer]], **planned: Any) -> int:
+    """Make the request. With `--plan`, pass `planned` to `AdminClient.plan` instead."""
     if options.plan:
-        return connection.run(options, lambda client, screen: plan_change(screen, dry_run(client)))
+        return connection.run(options, lambda client, screen: plan_change(screen, client.plan(**planned)))
     return connection.run(options, lambda client, screen: change(client, screen, request(client)))
 
 

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 
 from txraft.admin.cli.screen import ProgressBar
 from txraft.config.keys import KEYS
@@ -45,11 +46,8 @@ def with_data(options: argparse.Namespace, files: IFileSystem, command: Callable
         )
         return 1
     try:
-        server = StoppedServer(files, paths(options))
-        try:
+        with closing(StoppedServer(files, paths(options))) as server:
             return command(server)
-        finally:
-            server.close()
     except StorageError as error:
         print(error, file=sys.stderr)
         return 1
@@ -65,7 +63,6 @@ def paths(options: argparse.Namespace) -> Paths:
 
 
 def add_log_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl log`."""
     parser.description = "Print the log entries of a stopped server, one per line. Changes nothing."
     parser.epilog = "Example: raftctl log raft-data --from 1 --to 20"
     _add_data_arguments(parser)
@@ -141,7 +138,6 @@ def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
 
 
 def add_verify_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl verify`."""
     parser.description = (
         "Check every checksum in the data of a stopped server, and print a line for each file: 'ok' or 'BAD'. The exit "
         "status is 0 if nothing is damaged. Changes nothing."

@@ -49,7 +49,6 @@ from txraft.storage.writer import InlineWriter
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl recover`."""
     parser.description = (
         "Last resort: turn one stopped server into a new cluster, with the data on its disk. Use it only if a majority "
         "of the voters is lost for good, or if the state machine stops every server. Writes that were committed "
@@ -87,12 +86,9 @@ def run(options: argparse.Namespace) -> int:
             config = load_config(path, (), lambda wanted: None)
         else:
             config = load_config(path, embedded, lambda wanted: str(find(wanted).name))
-        members = [_member(text, config) for text in options.members.split(",") if text.strip()]
+        texts = filter(None, map(str.strip, options.members.split(",")))
+        members = [format_address(*parse_address(text, config.rpc_port)) for text in texts]
     return _recover(config, members, find(config.state_machine), options.skip_failing)
-
-
-def _member(text: str, config: Config) -> str:
-    return format_address(*parse_address(text.strip(), config.rpc_port))
 
 
 def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, skips_failing: bool) -> int:

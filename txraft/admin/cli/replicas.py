@@ -14,7 +14,6 @@ _EXIT_HELP = "Exit status: 0 all states are equal, 3 they differ, 1 not all coul
 
 
 def add_check_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl check`."""
     parser.description = (
         "Compare the states of all members now. The cluster does so by itself after writes, but rarely if the state is "
         "large. Clients are served meanwhile."
@@ -24,7 +23,6 @@ def add_check_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl rebuild`."""
     parser.description = (
         "Replace the state of a server that differs by the majority's, then compare again. The server keeps running, "
         "and keeps its old state in before-rebuild-INDEX in its snapshot directory. With --keep, do this before you "
@@ -40,12 +38,10 @@ def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def check(options: argparse.Namespace) -> int:
-    """Run `raftctl check`. Return the exit status."""
     return connection.run(options, _check)
 
 
 def rebuild(options: argparse.Namespace) -> int:
-    """Run `raftctl rebuild`. Return the exit status."""
 
     async def work(client: AdminClient, screen: Screen) -> int:
         await client.rebuild(options.target, options.keep, options.force)

@@ -20,7 +20,6 @@ UNKNOWN = 3
 
 
 def add_health_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl health`."""
     parser.description = (
         "Say whether the cluster is healthy, degraded or unavailable, why, and what to do. Any server can tell. Exit "
         "status: 0 healthy, 1 degraded, 2 unavailable, 3 unknown, such as when no server answers."
@@ -29,7 +28,6 @@ def add_health_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_status_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl status`."""
     parser.description = (
         "Show the verdict on the cluster, and what one server is doing: its role (leader, follower, candidate), term, "
         "log, snapshots, and the members as this server knows them. It needn't be the leader."
@@ -38,7 +36,6 @@ def add_status_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_members_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl members`."""
     parser.description = (
         "List the members of the cluster, as the leader knows them. Voters other than the leader are its followers; "
         "learners have no vote. 'match index' is the last entry that a member has on disk, 'lag' the number of entries "
@@ -48,7 +45,6 @@ def add_members_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_why_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl why`."""
     parser.description = (
         "List everything that blocks one server at this moment, such as a missing leader or a slow disk. The exit "
         "status is 0 if the server answers. For a health check, use `raftctl health`."
@@ -73,7 +69,6 @@ class _MonitorScreen(Screen):
 
 
 def health(options: argparse.Namespace) -> int:
-    """Run `raftctl health`. Return the exit status."""
     states: list[str] = []
 
     async def ask(client: AdminClient, screen: Screen) -> int:
@@ -93,12 +88,10 @@ def health(options: argparse.Namespace) -> int:
 
 
 def status(options: argparse.Namespace) -> int:
-    """Run `raftctl status`. Return the exit status."""
     return connection.run(options, lambda client, screen: _show(screen, client.status(), tables.status))
 
 
 def members(options: argparse.Namespace) -> int:
-    """Run `raftctl members`. Return the exit status."""
     return connection.run(
         options,
         lambda client, screen: _show(screen, client.members(), lambda answer: tables.members(answer["members"])),
@@ -106,7 +99,6 @@ def members(options: argparse.Namespace) -> int:
 
 
 def why(options: argparse.Namespace) -> int:
-    """Run `raftctl why`. Return the exit status."""
     return connection.run(
         options, lambda client, screen: _show(screen, client.why(), lambda answer: tables.why(answer["waiting_for"]))
     )

@@ -20,7 +20,6 @@ _FIRST_USER = (
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `raftctl user`."""
     parser.description = (
         "Manage the users of the cluster. As soon as there is one, all clients have to log in, on every server."
     )
@@ -66,7 +65,6 @@ def _add_action(actions: Any, name: str, summary: str, description: str) -> argp
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl user`. Return the exit status."""
     if options.action == "list":
         return connection.run(options, _list)
     with checking_usage():
