@@ -75,7 +75,7 @@ def makers(directory: pathlib.Path, text: str) -> list[tuple[str, int, Callable[
         f"manhole_ssh_port=2222\nmanhole_authorized_keys={directory}/keys\n{text}"
     )
     found = make_manholes(config, Operations(leading(size=1).leader()), Clock())
-    return [(port._host, port._port, service._make_factory) for port, service, _ in found]
+    return [(port._host, port._port, service._make_connections) for port, service, _ in found]
 
 
 def test_each_port_is_bound_to_its_configured_address(tmp_path):
@@ -91,8 +91,8 @@ def test_each_port_is_bound_to_its_configured_address(tmp_path):
 def test_telnet_and_ssh_lead_to_the_prompt_of_manhole_mode(tmp_path, text, terminal):
     [(_, _, make_telnet), (_, _, make_ssh)] = makers(tmp_path, text)
     user = User("alice", "telnet", "127.0.0.1:1")
-    by_telnet = make_telnet().buildProtocol(None)._make_terminal(user)
-    by_ssh = make_ssh().portal.realm._context.make_terminal(user)
+    by_telnet = make_telnet().wrappedFactory.buildProtocol(None)._make_terminal(user)
+    by_ssh = make_ssh().wrappedFactory.portal.realm._context.make_terminal(user)
     assert [type(by_telnet), type(by_ssh)] == [terminal, terminal]
 
 
@@ -162,5 +162,5 @@ def test_the_guide_names_exactly_the_existing_keys_and_commands():
     assert set(re.findall(r"\bmanhole_\w+", guide)) == keys
     commands = Commands(Operations(leading(size=1).leader()))
     table = [line.split("|")[1].strip() for line in guide.splitlines() if line.startswith("| `")]
-    usages = [commands._commands[name].usage for name in commands.names()]
+    usages = [commands._find(name).usage for name in commands.names()]
     assert table == [f"`{usage}`" for usage in [*usages, "quit"]]
