@@ -52,7 +52,6 @@ class Forker:
         self._silence_s = silence_s
 
     def run(self, job: Job) -> Deferred[bytes | None]:
-        """See `IForker`."""
         reports, report_to = os.pipe()
         parent = os.getpid()
         # The child's garbage collector skips all objects of now, so that their pages stay shared.

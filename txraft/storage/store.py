@@ -228,7 +228,6 @@ class LogStore:
     # -- writing
 
     def write(self, hard_state: HardState | None, runs: Sequence[EntryRun], commit_index: int = 0) -> Deferred[None]:
-        """See `ILogStore`."""
         assert self._write_started is None, "a write is outstanding"
         if self._wal is None:
             return fail(self._not_open())
@@ -255,20 +254,17 @@ class LogStore:
         return result
 
     def wait(self) -> None:
-        """See `ILogStore`."""
         if self._write_started is not None:
             self._writer.wait()
 
     @inlineCallbacks
     def compact(self, first_index: int) -> Generator[Deferred[Any], Any, None]:
-        """See `ILogStore`."""
         kept = self.snapshots.kept()
         covered = kept[-1].meta.last_index + 1 if kept else 1
         yield self._release(min(first_index, covered))
 
     @inlineCallbacks
     def reset(self, meta: SnapshotMeta) -> Generator[Deferred[Any], Any, None]:
-        """See `ILogStore`."""
         yield self._on_writer(lambda wal: self._patiently(wal.reset, meta.last_index + 1))
         yield self._release(0)
 
@@ -299,7 +295,6 @@ class LogStore:
         return StorageError(f"{self._data_dir}: this data directory is not open")
 
     def join(self, cluster_id: str) -> Deferred[None]:
-        """See `ILogStore`."""
         identity, hard_state = attrs.evolve(self._identity, cluster_id=cluster_id), self._hard_state
         self._identity = identity
 
@@ -311,7 +306,6 @@ class LogStore:
         return self._on_writer(store)
 
     def bar(self, reason: str) -> Deferred[None]:
-        """See `ILogStore`."""
         return self._writer.run(set_bar, self._files, self._syncs, self._data_dir, reason)
 
     def _attempt(self, job: Callable[[WriteAheadLog], _Result], may_lack_space: bool = False) -> _Result:
@@ -344,7 +338,6 @@ class LogStore:
             self._failure = self._as_storage_error(error)
 
     def restore_files(self) -> Deferred[bool]:
-        """See `ILogStore`."""
 
         def restore(_: None) -> Deferred[bool]:
             if self._is_closing or self._wal is None:
@@ -388,7 +381,6 @@ class LogStore:
         return [self._lock_path]
 
     def find_room(self) -> None:
-        """See `ILogStore`."""
         self._writer.run(self._find_room)
 
     def _find_room(self) -> None:
@@ -423,7 +415,6 @@ class LogStore:
         )
 
     def close(self) -> Deferred[None]:
-        """See `ILogStore`."""
         if self._lock is None:
             return succeed(None)
         self._is_closing = True

@@ -48,7 +48,6 @@ class InlineWriter:
     """Runs each job at once, and blocks until it is done. For command-line tools."""
 
     def run(self, job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
-        """See `IWriter`."""
         done: Deferred[Any] = execute(job, *args)
         if afterwards is not None:
             done.addCallback(lambda result: (afterwards(), result)[1])
@@ -58,7 +57,6 @@ class InlineWriter:
         """See `IWriter`."""
 
     def stop(self) -> Deferred[None]:
-        """See `IWriter`."""
         return succeed(None)
 
 
@@ -85,7 +83,6 @@ class WriterThread:
         self._was_quick = False  # Whether the last job was done within `max_wait_s`. The thread sets it.
 
     def run(self, job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
-        """See `IWriter`."""
         done: Deferred[Any] = Deferred()
         self._pending += 1
         self._jobs.put((job, args, afterwards, done, monotonic()))
@@ -137,7 +134,6 @@ class WriterThread:
             del taken, job, args, done, result
 
     def stop(self) -> Deferred[None]:
-        """See `IWriter`."""
         if self._thread is None:
             return succeed(None)
         stopped: Deferred[Any] = self.run(self._jobs.put, None)

@@ -160,7 +160,6 @@ class TypedStateMachine:
         return outcomes
 
     def query(self, request: bytes) -> bytes:
-        """See `IStateMachine`."""
         return self._carry_out(request, False)
 
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False) -> bytes:
@@ -244,7 +243,6 @@ class TypedStateMachine:
 
     @property
     def next_time_ms(self) -> int | None:
-        """See `ITimeOfDayMachine`."""
         return self._next_dues().time_ms if self._waking else None
 
     def _next_dues(self) -> Dues:
@@ -293,7 +291,6 @@ class TypedStateMachine:
     # -- commands of the leader
 
     def next_command(self, elapsed_ms: int) -> bytes | None:
-        """See `IProposingMachine`."""
         if not self._proposers:
             return None
         asked_ms, position = self._asked
@@ -338,7 +335,6 @@ class TypedStateMachine:
 
     @property
     def parts_in_force(self) -> dict[str, int]:
-        """See `IMachineWithParts`."""
         return {path: schema.version for path, schema in self._schemas.items() if path}
 
     def methods_in_force(self) -> bytes:
@@ -349,7 +345,6 @@ class TypedStateMachine:
         )
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
-        """See `ILeveledMachine`."""
         in_force = self._in_force
         is_version_due = with_version and self.upgrade is not None
         if not is_version_due and (in_force is None or level <= in_force.level):
@@ -466,7 +461,6 @@ class TypedStateMachine:
         return f"{METHOD}, version {self._own[''].version}{parts}"
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """See `IComparedMachine`."""
         return {name: digest_of(value, progress) for name, value in self._state(self._schemas).items()}
 
     # -- snapshots
@@ -523,7 +517,6 @@ class TypedStateMachine:
         restoring.finish()
 
     def restoring(self) -> _Restoring:
-        """See `IPreparedRestore`."""
         return _Restoring(self)
 
 
@@ -538,7 +531,6 @@ class _Restoring:
         self._chunks_of_0_2: list[bytes] = []
 
     def add(self, chunk: bytes) -> None:
-        """See `IRestoring`."""
         if self._head is None:
             self._begin(_heads.decode(chunk))
         elif self._reader is not None:
@@ -556,7 +548,6 @@ class _Restoring:
         self._head = head
 
     def finish(self) -> None:
-        """See `IRestoring`."""
         if self._head is None:
             raise ValueError("the snapshot is empty")
         replica, in_force = self._replica, self._head[3]

@@ -191,7 +191,6 @@ class KeyValueMachine(Keyspace):
 
     @property
     def upgrade(self) -> bytes | None:
-        """See `IVersionedMachine`."""
         return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
 
     def _upgrade(self, command: bytes) -> object:
@@ -228,7 +227,6 @@ class KeyValueMachine(Keyspace):
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`."""
         if not self._deadlines:
             return None
         clock = self._clock
@@ -607,7 +605,6 @@ class KeyValueMachine(Keyspace):
         return [b"%d" % page.cursor, (yield from matching(found, glob_matcher(pattern)))]
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """See `IComparedMachine`."""
         return digest_of(self._state, self._deadlines, self.scripts, progress)
 
     def snapshot(self) -> list[bytes]:
@@ -627,14 +624,12 @@ class KeyValueMachine(Keyspace):
         return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:
-        """See `IStateMachine`."""
         restoring = self.restoring()
         for chunk in chunks:
             restoring.add(chunk)
         restoring.finish()
 
     def restoring(self) -> Restoring:
-        """See `IPreparedRestore`."""
         return Restoring(self._restored)
 
     def _restored(self, restored: Restoring) -> None:

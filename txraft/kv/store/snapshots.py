@@ -157,7 +157,6 @@ class Restoring:
         self._head: tuple[int, int] | None = None
 
     def add(self, chunk: bytes) -> None:
-        """See `IRestoring`."""
         data, start = self._rest + chunk, 0
         if self._head is None:
             if len(data) < _HEAD_BYTES:
@@ -229,7 +228,6 @@ class Restoring:
         value.counted = value.size
 
     def finish(self) -> None:
-        """See `IRestoring`."""
         if self._head is None:
             raise ValueError("not a snapshot of the kv machine")
         self.applied_index, number = self._head

@@ -213,11 +213,9 @@ class Witness:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`."""
         return self._machine.next_timer_ms if self._is_timed else None
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        """See `ITimedStateMachine`."""
         self._note((index, 0), time_ms, elapsed_ms)
         if self._is_timed:
             with self._judging():

@@ -30,7 +30,6 @@ class LeaseMachine(RegisterMachine):
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`."""
         return next(iter(self.leases.values()), None)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:

@@ -27,7 +27,6 @@ class FakeForker:
         self._rng = rng
 
     def run(self, job: Job) -> Deferred[bytes | None]:
-        """See `IForker`."""
         server = self._server
         assert server.clock is not None, server.server_id
         done: Deferred[bytes | None] = Deferred(lambda _: told.cancel() if told.active() else None)

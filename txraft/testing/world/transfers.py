@@ -79,7 +79,6 @@ class SimulatedTransfer:
         return transport is self.sender or transport is self._connection.receiver
 
     def cancel(self) -> None:
-        """See `ISnapshotTransfer`."""
         self._is_over = True
         self.break_off()
 

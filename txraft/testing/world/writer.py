@@ -48,7 +48,6 @@ class FakeWriter:
         return self._job_seconds if self._jobs else 0.0
 
     def run(self, job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
-        """See `IWriter`."""
         done: Deferred[Any] = Deferred()
         self._jobs.append(_Job(lambda: job(*args), done, afterwards or (lambda: None)))
         if self._call is None:
@@ -90,7 +89,6 @@ class FakeWriter:
             self._begin()
 
     def stop(self) -> Deferred[None]:
-        """See `IWriter`."""
         return self.run(lambda: None)
 
     def crash(self) -> None:
