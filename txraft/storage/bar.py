@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 
 from txraft.errors import StorageError
-from txraft.storage.files import IFileSystem, Syncs, unlink_if_there
+from txraft.storage.files import IFileSystem, Syncs, closing_handle, unlink_if_there
 
 NAME = "DO_NOT_START.txt"
 
@@ -23,14 +23,11 @@ def set_bar(files: IFileSystem, syncs: Syncs, data_dir: str, reason: str) -> Non
     if not reason:
         unlink_if_there(files, syncs, path)
         return
-    handle = files.create(path)
-    try:
+    with closing_handle(files, files.create(path)) as handle:
         # The name first: it counts even if a full disk takes no text.
         syncs.directory_of(path)
         files.pwrite(handle, 0, reason.encode() + b"\n")
         syncs.file(handle)
-    finally:
-        files.close(handle)
 
 
 def refuse_if_barred(files: IFileSystem, data_dir: str) -> None:
@@ -38,9 +35,6 @@ def refuse_if_barred(files: IFileSystem, data_dir: str) -> None:
     if NAME not in files.list_directory(data_dir):
         return
     path = os.path.join(data_dir, NAME)
-    handle = files.open(path)
-    try:
+    with closing_handle(files, files.open(path)) as handle:
         reason = files.pread(handle, 0, _MAX_BYTES).decode(errors="replace").strip("\0\n") or "no reason was stored"
-    finally:
-        files.close(handle)
     raise StorageError(f"{path}: this server doesn't start while this file exists. It had stopped: {reason}")

@@ -364,6 +364,15 @@ def directory_of(path: str) -> str:
     return os.path.dirname(path) or os.curdir
 
 
+@contextmanager
+def closing_handle(files: IFileSystem, handle: Any) -> Iterator[Any]:
+    """Close a handle at the end of the block."""
+    try:
+        yield handle
+    finally:
+        files.close(handle)
+
+
 def unlink_if_there(files: IFileSystem, syncs: Syncs, path: str) -> None:
     """Remove a file durably, if it exists."""
     if os.path.basename(path) in files.list_directory(directory_of(path)):

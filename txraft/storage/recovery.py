@@ -27,7 +27,7 @@ from txraft.core.log import EntryRun
 from txraft.errors import DamagedLog, DamagedSnapshot, ProtocolError
 from txraft.formats import codec
 from txraft.storage import segment as layout
-from txraft.storage.files import IFileSystem, Syncs, directory_of, other_format
+from txraft.storage.files import IFileSystem, Syncs, closing_handle, directory_of, other_format
 from txraft.storage.segment import BadHeader, OtherFormat, SegmentHeader
 from txraft.storage.snapshots import last_entry_of
 
@@ -135,8 +135,7 @@ def is_untouched(files: IFileSystem, log_path: str, sequences: Sequence[int]) ->
 
 def _read(files: IFileSystem, path: str) -> tuple[bytes, int]:
     """Return (content without the zeros at the end, padded to a multiple of 16; length of the file)."""
-    handle = files.open(path)
-    try:
+    with closing_handle(files, files.open(path)) as handle:
         size: int = files.size(handle)
         # Search from the end of the file. Most of it may be zeros, and this way they take no memory.
         start, tail = size, b""
@@ -144,10 +143,7 @@ def _read(files: IFileSystem, path: str) -> tuple[bytes, int]:
             stop, start = start, max(0, start - _CHUNK_BYTES)
             tail = files.pread(handle, start, stop - start).rstrip(b"\0")
         stop = start + len(tail)
-        data: bytes = files.pread(handle, 0, stop + -stop % layout.ALIGNMENT)
-        return data, size
-    finally:
-        files.close(handle)
+        return files.pread(handle, 0, stop + -stop % layout.ALIGNMENT), size
 
 
 def replay(runs: list[EntryRun], base_index: int, new_runs: Sequence[EntryRun]) -> None:
@@ -336,12 +332,9 @@ class Recovery:
         )
 
     def _write(self, segment: Segment, offset: int, data: bytes) -> None:
-        handle = self._files.open(segment.path)
-        try:
+        with closing_handle(self._files, self._files.open(segment.path)) as handle:
             self._files.pwrite(handle, offset, data)
             self._syncs.data(handle)
-        finally:
-            self._files.close(handle)
 
     def _damaged(self, segment: Segment, problem: str) -> DamagedLog:
         return DamagedLog(segment.path, segment.stop_offset, problem, REMEDY)

@@ -44,7 +44,7 @@ import hashlib
 import struct
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import attrs
@@ -143,21 +143,17 @@ class _Tally:
 
     def __init__(self) -> None:
         self._frames = 0
-        self._size = 0
+        self.size = 0
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
-
-    @property
-    def size(self) -> int:
-        return self._size
 
     def add(self, payload: bytes) -> None:
         self._frames += 1
-        self._size += HEADER_BYTES + len(payload)
+        self.size += HEADER_BYTES + len(payload)
         self._hash.update(_LENGTH.pack(len(payload)))
         self._hash.update(payload)
 
     def trailer(self) -> Trailer:
-        return Trailer(self._frames, self._size, self._hash.digest())
+        return Trailer(self._frames, self.size, self._hash.digest())
 
 
 class Encoder:
@@ -168,20 +164,19 @@ class Encoder:
         self._tally = _Tally()
 
     def header(self) -> bytes:
-        return self._frame(_encode_meta(self._meta))
+        return self.record(_encode_meta(self._meta))
 
     def sessions(self, chunk: bytes) -> bytes:
         """Return the record for a chunk of the session table."""
         assert len(chunk) <= RECORD_BYTES, len(chunk)
-        return self._frame(_SESSIONS + chunk)
+        return self.record(_SESSIONS + chunk)
 
     def chunk(self, chunk: bytes) -> Iterator[bytes]:
         """Yield the records for a chunk of the state machine's. An empty chunk takes one record, too."""
-        start, last = 0, max(0, len(chunk) - 1) // RECORD_BYTES * RECORD_BYTES
-        while start < last:
-            yield self._frame(_PART + chunk[start : start + RECORD_BYTES])
-            start += RECORD_BYTES
-        yield self._frame(_CHUNK + chunk[start:])
+        last = max(0, len(chunk) - 1) // RECORD_BYTES * RECORD_BYTES
+        for start in range(0, last, RECORD_BYTES):
+            yield self.record(_PART + chunk[start : start + RECORD_BYTES])
+        yield self.record(_CHUNK + chunk[last:])
 
     def trailer(self) -> tuple[bytes, int, bytes]:
         """Return (the last bytes of the file, its size, its digest)."""
@@ -189,10 +184,7 @@ class Encoder:
         return trailer.encode(), trailer.size + TRAILER_FRAME_BYTES, trailer.digest
 
     def record(self, payload: bytes) -> bytes:
-        """Return the bytes for a record that `Decoder.records` returned."""
-        return self._frame(payload)
-
-    def _frame(self, payload: bytes) -> bytes:
+        """Return the bytes for any payload, such as one that `Decoder.records` returned."""
         self._tally.add(payload)
         return frame(payload)
 
@@ -376,7 +368,6 @@ class SnapshotFileWriter:
         self._syncs.file(self._handle)
 
     def close(self) -> None:
-        """Close the file."""
         handle, self._handle = self._handle, None
         if handle is not None:
             self._files.close(handle)
@@ -412,8 +403,7 @@ class SnapshotFileReader:
 
     def read(self, offset: int, length: int) -> bytes:
         """Return `length` bytes from `offset` on, or fewer if the file ends before."""
-        data: bytes = self._files.pread(self._handle, offset, length)
-        return data
+        return self._files.pread(self._handle, offset, length)
 
     def next_chunk(self) -> bytes | None:
         """
@@ -485,7 +475,6 @@ class SnapshotFileReader:
             return Snapshot(*outline(start, stop, self.size))
 
     def close(self) -> None:
-        """Close the file."""
         handle, self._handle = self._handle, None
         if handle is not None:
             self._files.close(handle)
@@ -516,7 +505,5 @@ def verify(files: IFileSystem, path: str, progress: Callable[[int, int], None] =
         reader = SnapshotFileReader(files, path)
     except FileNotFoundError:
         raise StorageError(f"{path}: there is no such file") from None
-    try:
+    with closing(reader):
         return reader.verify(progress)
-    finally:
-        reader.close()

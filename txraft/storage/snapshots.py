@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -117,11 +118,8 @@ class SnapshotDirectory:
 
     def _examine(self, name: str, whole: bool) -> Snapshot:
         path = self._join(name)
-        reader = SnapshotFileReader(self._files, path)
-        try:
+        with closing(SnapshotFileReader(self._files, path)) as reader:
             snapshot = reader.verify() if whole else reader.outline()
-        finally:
-            reader.close()
         if self.path_of(snapshot.meta) != path:
             raise damaged(path, f"it has the state at entry {snapshot.meta.last_index}, but its name says otherwise")
         return snapshot
@@ -283,6 +281,7 @@ class SnapshotDirectory:
         return partial
 
 
+@attrs.define(eq=False, slots=False)
 class PartialFile:
     """
     A snapshot that is being received into the file `path`. The first `offset` bytes have arrived.
@@ -290,21 +289,15 @@ class PartialFile:
     After a `StorageError`, only call `close`. A new object for the same file finds out how much is there.
     """
 
-    def __init__(
-        self,
-        files: IFileSystem,
-        syncs: Syncs,
-        path: str,
-        offer: Snapshot,
-        make_newest: Callable[[str, Snapshot], None],
-        distrust: Callable[[], None],
-    ) -> None:
-        self._files = files
-        self._syncs = syncs
-        self._path = path
-        self._offer = offer
-        self._make_newest = make_newest
-        self._distrust = distrust
+    _files: IFileSystem
+    _syncs: Syncs
+    _path: str
+    _offer: Snapshot
+    _make_newest: Callable[[str, Snapshot], None]
+    _distrust: Callable[[], None]
+
+    def __attrs_post_init__(self) -> None:
+        files, path, offer = self._files, self._path, self._offer
         try:
             self._handle: Any = files.open(path)
         except FileNotFoundError:
@@ -391,7 +384,6 @@ class SnapshotStore:
 
     @property
     def problem(self) -> str:
-        """See `ISnapshotStore`."""
         return self._directory.problem
 
     @property
@@ -404,15 +396,12 @@ class SnapshotStore:
         return self._directory.open()
 
     def kept(self) -> Sequence[Snapshot]:
-        """See `ISnapshotStore`."""
         return self._directory.kept
 
     def begin(self, meta: SnapshotMeta) -> ISnapshotWriter:
-        """See `ISnapshotStore`."""
         return SnapshotWriter(self._directory, self._writer, meta)
 
     def open(self, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
-        """See `ISnapshotStore`."""
         return self._writer.run(self._open, snapshot)
 
     def _open(self, snapshot: Snapshot) -> SnapshotReader:
@@ -423,11 +412,9 @@ class SnapshotStore:
             raise StorageError(f"{path}: this snapshot was deleted; a newer one has replaced it") from None
 
     def check(self, snapshot: Snapshot) -> Deferred[bool]:
-        """See `ISnapshotStore`."""
         return self._writer.run(self._directory.check, snapshot)
 
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
-        """See `ISnapshotArchive`."""
         return self._writer.run(self._set_aside, name, index)
 
     def _set_aside(self, name: str, index: int) -> SnapshotStore:
@@ -442,7 +429,6 @@ class SnapshotStore:
         return self._writer.run(self._directory.restore)
 
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
-        """See `ISnapshotStore`."""
         return self._writer.run(lambda: PartialSnapshot(self._directory.receive(offer), offer, self._writer))
 
     def close(self) -> Deferred[None]:
@@ -451,26 +437,23 @@ class SnapshotStore:
 
 
 @implementer(ISnapshotWriter)
+@attrs.define(eq=False, slots=False)
 class SnapshotWriter:
     """See `ISnapshotWriter`."""
 
-    def __init__(self, directory: SnapshotDirectory, writer: IWriter, meta: SnapshotMeta) -> None:
-        self._directory = directory
-        self._writer = writer
-        self._meta = meta
-        self._file: SnapshotFileWriter | None = None
-        self._failure: Exception | None = None
+    _directory: SnapshotDirectory
+    _writer: IWriter
+    _meta: SnapshotMeta
+    _file: SnapshotFileWriter | None = None
+    _failure: Exception | None = None
 
     def write_sessions(self, chunk: bytes) -> Deferred[None]:
-        """See `ISnapshotWriter`."""
         return self._writer.run(self._attempt, lambda: self._opened().write_sessions(chunk))
 
     def write(self, chunk: bytes) -> Deferred[None]:
-        """See `ISnapshotWriter`."""
         return self._writer.run(self._attempt, lambda: self._opened().write(chunk))
 
     def write_here(self, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]) -> None:
-        """See `ISnapshotWriter`."""
         with closing(self._opened()) as file:
             for chunk in sessions:
                 alive()
@@ -481,15 +464,12 @@ class SnapshotWriter:
             file.finish()
 
     def commit(self) -> Deferred[Snapshot]:
-        """See `ISnapshotWriter`."""
         return self._writer.run(self._attempt, self._commit)
 
     def adopt(self) -> Deferred[Snapshot]:
-        """See `ISnapshotWriter`."""
         return self._writer.run(self._attempt, lambda: self._directory.commit(self._meta))
 
     def abort(self) -> Deferred[None]:
-        """See `ISnapshotWriter`."""
         return self._writer.run(self._discard)
 
     # -- on the writer
@@ -518,38 +498,32 @@ class SnapshotWriter:
 
     def _discard(self) -> None:
         self._failure = self._failure or StorageError(f"{self._directory.path}: this snapshot was cancelled")
-        try:
+        # After an error, the file takes disk space until the next snapshot begins. Its name says that it is incomplete.
+        with suppress(StorageError):
             if self._file is not None:
                 self._file.close()
             self._directory.discard(self._meta)
-        except StorageError:
-            # The file takes disk space until the next snapshot begins. Its name says that it is no complete snapshot.
-            return
 
 
 @implementer(ISnapshotReader)
+@attrs.define(eq=False)
 class SnapshotReader:
     """See `ISnapshotReader`."""
 
-    def __init__(self, reader: SnapshotFileReader, writer: IWriter) -> None:
-        self._reader = reader
-        self._writer = writer
+    _reader: SnapshotFileReader
+    _writer: IWriter
 
     def next_chunk(self) -> Deferred[bytes | None]:
-        """See `ISnapshotReader`."""
         return self._writer.run(self._reader.next_chunk)
 
     def next_sessions(self) -> Deferred[bytes] | None:
-        """See `ISnapshotReader`."""
         chunk = self._reader.next_sessions()
         return self._writer.run(lambda: chunk) if chunk is not None else None
 
     def read(self, offset: int, length: int) -> Deferred[bytes]:
-        """See `ISnapshotReader`."""
         return self._writer.run(self._reader.read, offset, length)
 
     def close(self) -> Deferred[None]:
-        """See `ISnapshotReader`."""
         return self._writer.run(_closed, self._reader)
 
 
@@ -565,7 +539,6 @@ class PartialSnapshot:
         self.offset = partial.offset
 
     def append(self, offset: int, data: bytes) -> Deferred[int]:
-        """See `IPartialSnapshot`."""
         stop = offset + len(data)
         if offset != self.offset or not data or stop > self._offer.size:
             raise ProtocolError(
@@ -580,11 +553,9 @@ class PartialSnapshot:
         return stop
 
     def commit(self) -> Deferred[Snapshot]:
-        """See `IPartialSnapshot`."""
         return self._writer.run(self._attempt, self._partial.commit)
 
     def close(self) -> Deferred[None]:
-        """See `IPartialSnapshot`."""
         return self._writer.run(_closed, self._partial)
 
     def _attempt(self, job: Callable[[], Any]) -> Any:
@@ -599,8 +570,6 @@ class PartialSnapshot:
 
 
 def _closed(file: SnapshotFileReader | PartialFile) -> None:
-    try:
+    # An error loses nothing: what matters was synced before.
+    with suppress(StorageError):
         file.close()
-    except StorageError:
-        # This loses nothing: what matters was synced before.
-        return

@@ -32,7 +32,7 @@ from txraft.core.messages import HardState
 from txraft.errors import NoSpace, ProtocolError, StorageError
 from txraft.formats import codec
 from txraft.seams import Identity
-from txraft.storage.files import IFileSystem, Syncs, directory_of, other_format, unlink_if_there
+from txraft.storage.files import IFileSystem, Syncs, closing_handle, directory_of, other_format, unlink_if_there
 
 _MAGIC = b"txraftST"
 _VERSION = 1
@@ -87,10 +87,8 @@ class StateFile:
             handle = self._files.open(self.path)
         except FileNotFoundError:
             return None
-        try:
-            data: bytes = self._files.pread(handle, 0, _MAX_BYTES)
-        finally:
-            self._files.close(handle)
+        with closing_handle(self._files, handle):
+            data = self._files.pread(handle, 0, _MAX_BYTES)
         return self._unpack(data)
 
     def _unpack(self, data: bytes) -> tuple[Identity, HardState]:
@@ -137,12 +135,9 @@ class StateFile:
         self._syncs.directory_of(self.path)
 
     def _create(self, path: str, data: bytes, sync: Callable[[Any], None] = lambda handle: None) -> None:
-        handle = self._files.create(path)
-        try:
+        with closing_handle(self._files, self._files.create(path)) as handle:
             self._files.pwrite(handle, 0, data)
             sync(handle)
-        finally:
-            self._files.close(handle)
 
     def reserve(self) -> bool:
         """Keep room on the disk for a later `write`. Return False if there is none."""

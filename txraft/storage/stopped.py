@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import Any, NoReturn
 
 import attrs
@@ -22,6 +23,7 @@ from txraft.storage.files import (
     OpenFile,
     Syncs,
     as_storage_error,
+    closing_handle,
     directory_of,
     make_directory,
     unlink_if_there,
@@ -168,12 +170,8 @@ class StoppedServer:
         return sum(map(self._size_of, paths))
 
     def _size_of(self, path: str) -> int:
-        handle = self._files.open(path)
-        try:
-            size: int = self._files.size(handle)
-            return size
-        finally:
-            self._files.close(handle)
+        with closing_handle(self._files, self._files.open(path)) as handle:
+            return self._files.size(handle)
 
     def _segment_paths(self) -> list[str]:
         return [segment_path(self.paths.log_file, each) for each in find_segments(self._files, self.paths.log_file)]
@@ -320,11 +318,9 @@ class StoppedServer:
             )
         size = min(segment.size for segment in found.log.segments)
         wal = WriteAheadLog(self._files, self._syncs, self.paths.log_file, size, self.state()[0].incarnation)
-        try:
+        with closing(wal):
             wal.recover(found.log.base_index + 1)
             change(wal)
-        finally:
-            wal.close()
 
 
 @attrs.frozen
@@ -374,10 +370,9 @@ class Restoration:
 
     def _names(self, path: str) -> list[str]:
         try:
-            names: list[str] = self._files.list_directory(path)
+            return self._files.list_directory(path)
         except FileNotFoundError:
-            names = []
-        return names
+            return []
 
     def make(self, saved: SnapshotFileReader, server: NewServer, progress: FileProgress) -> Snapshot:
         """
@@ -391,48 +386,31 @@ class Restoration:
         state_dir, log_dir = directory_of(paths.core_map_file), directory_of(paths.log_file)
         for path in (paths.data_dir, state_dir, log_dir, paths.snapshot_dir):
             make_directory(self._files, self._syncs, path)
-        lock = self._files.lock(os.path.join(paths.data_dir, "lock"))
-        try:
+        with closing_handle(self._files, self._files.lock(os.path.join(paths.data_dir, "lock"))):
             # Another process may have created data before we had the lock.
             self.refuse_existing()
             return self._make(saved, server, progress)
-        finally:
-            self._files.close(lock)
 
     def _make(self, saved: SnapshotFileReader, server: NewServer, progress: FileProgress) -> Snapshot:
         directory = SnapshotDirectory(self._files, self._syncs, self._paths.snapshot_dir, keep=1)
         try:
             self._state_file.read()  # removes a temporary file that a crash left
             self._state_file.write(server.identity, HardState(server.meta.last_term))
-            snapshot = self._copy(saved, server.meta, directory, progress)
+            with closing(directory.create(server.meta)) as writer:
+                for record in saved.records(progress):
+                    writer.write_record(record)
+                writer.finish()
+            snapshot = directory.commit(server.meta)
             log = WriteAheadLog(
                 self._files, self._syncs, self._paths.log_file, self._segment_bytes, server.identity.incarnation
             )
-            try:
+            with closing(log):
                 log.create(server.meta.last_index + 1)
-            finally:
-                log.close()
         except BaseException as error:
             # Also after Ctrl-C.
             self._remove(directory, server.meta, error)
             raise
         return snapshot
-
-    def _copy(
-        self,
-        saved: SnapshotFileReader,
-        meta: SnapshotMeta,
-        directory: SnapshotDirectory,
-        progress: FileProgress,
-    ) -> Snapshot:
-        writer = directory.create(meta)
-        try:
-            for record in saved.records(progress):
-                writer.write_record(record)
-            writer.finish()
-        finally:
-            writer.close()
-        return directory.commit(meta)
 
     def _remove(self, directory: SnapshotDirectory, meta: SnapshotMeta, error: BaseException) -> None:
         """Remove the new files, last one first. If this crashes, too, no server starts from the rest."""
