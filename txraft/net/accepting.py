@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import attrs
 from twisted.internet.interfaces import IAddress, IDelayedCall
 from twisted.internet.protocol import Factory
 
@@ -28,6 +29,7 @@ CONFIRM_S = 0.1
 ReceiveMessages = Callable[[str, list[Message | ClientMessage]], None]
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Acceptor(Factory):
     """
     Accepts connections from other servers, and passes on their messages.
@@ -35,39 +37,29 @@ class Acceptor(Factory):
     Each server has at most one connection for messages and one for a snapshot. A newer one replaces the older one.
 
     :param receive: called with a server's id and its messages.
-    :param accept: called with a server's id and the snapshot that it offers.
+    :param accept_snapshot: called with a server's id and the snapshot that it offers.
     :param when_connected: called with a server's id after its handshake.
     :param when_disconnected: called with a server's id when its connection for messages is closed.
     """
 
     noisy = False
 
-    def __init__(
-        self,
-        reactor: Any,
-        registry: Registry,
-        logger: LinkLogger,
-        max_message_bytes: int,
-        receive: ReceiveMessages,
-        accept: AcceptSnapshot,
-        when_connected: Callable[[str], None],
-        when_disconnected: Callable[[str], None],
-    ) -> None:
-        self.accept_snapshot = accept
-        self._reactor = reactor
-        self._registry = registry
-        self._logger = logger
-        self._max_message_bytes = max_message_bytes
-        self._receive = receive
-        self._when_connected = when_connected
-        self._when_disconnected = when_disconnected
-        self._open: dict[AcceptedLink, None] = {}
-        self._pending: dict[AcceptedLink, None] = {}
-        self._links: dict[str, AcceptedLink] = {}
-        self._replaced: dict[str, int] = {}  # `Hello.start` of the process before the connected one, by server id.
-        self._snapshot_links: dict[str, AcceptedLink] = {}
-        self._unfinished: dict[AcceptedLink, int] = {}
-        """Connections with a part of a frame, and how many bytes that has."""
+    _reactor: Any
+    _registry: Registry
+    _logger: LinkLogger
+    _max_message_bytes: int
+    _receive: ReceiveMessages
+    accept_snapshot: AcceptSnapshot
+    _when_connected: Callable[[str], None]
+    _when_disconnected: Callable[[str], None]
+    _open: dict[AcceptedLink, None] = attrs.Factory(dict)
+    _pending: dict[AcceptedLink, None] = attrs.Factory(dict)
+    _links: dict[str, AcceptedLink] = attrs.Factory(dict)
+    _replaced: dict[str, int] = attrs.Factory(dict)
+    """`Hello.start` of the process before the connected one, by server id."""
+    _snapshot_links: dict[str, AcceptedLink] = attrs.Factory(dict)
+    _unfinished: dict[AcceptedLink, int] = attrs.Factory(dict)
+    """Connections with a part of a frame, and how many bytes that has."""
 
     def buildProtocol(self, addr: IAddress | None) -> AcceptedLink:
         return AcceptedLink(self._reactor, self)

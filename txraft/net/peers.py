@@ -43,6 +43,7 @@ Then a new attempt is better: a proxy may have accepted the connection while the
 
 
 @implementer(ITransport)
+@attrs.define(eq=False, repr=False, slots=False)
 class PeerTransport:
     """
     Sends and receives messages over Twisted's stream endpoints.
@@ -58,32 +59,21 @@ class PeerTransport:
 
     is_disowned = False
 
-    def __init__(
-        self,
-        reactor: Any,
-        listen_endpoint: IStreamServerEndpoint,
-        client_endpoint: Callable[[str], IStreamClientEndpoint],
-        max_message_bytes: int,
-        max_peer_queue_bytes: int,
-        rng: random.Random,
-        snapshot_bandwidth: int = 0,
-        handshake_s: float = MIN_HANDSHAKE_S,
-    ) -> None:
-        self._reactor = reactor
-        self._listen_endpoint = listen_endpoint
-        self._client_endpoint = client_endpoint
-        self._max_message_bytes = max_message_bytes
-        self._max_peer_queue_bytes = max_peer_queue_bytes
-        self._rng = rng
-        self.snapshot_bandwidth = snapshot_bandwidth
-        self._handshake_s = handshake_s
-        self._transfers: dict[SnapshotTransfer, None] = {}
-        self._registry = Registry()
-        self._logger = LinkLogger()
-        self._acceptor: Acceptor | None = None
-        self._port: IListeningPort | None = None
-        self._peers: dict[str, Peer] = {}
-        self._closing: list[Deferred[None]] = []
+    _reactor: Any
+    _listen_endpoint: IStreamServerEndpoint
+    _client_endpoint: Callable[[str], IStreamClientEndpoint]
+    _max_message_bytes: int
+    _max_peer_queue_bytes: int
+    _rng: random.Random
+    snapshot_bandwidth: int = 0
+    _handshake_s: float = MIN_HANDSHAKE_S
+    _transfers: dict[SnapshotTransfer, None] = attrs.Factory(dict)
+    _registry: Registry = attrs.Factory(Registry)
+    _logger: LinkLogger = attrs.Factory(LinkLogger)
+    _acceptor: Acceptor | None = None
+    _port: IListeningPort | None = None
+    _peers: dict[str, Peer] = attrs.Factory(dict)
+    _closing: list[Deferred[None]] = attrs.Factory(list)
 
     def start(
         self, identity: Identity, receive: ReceiveMessages, met: Callable[[], None], accept: AcceptSnapshot
@@ -116,7 +106,6 @@ class PeerTransport:
         acknowledged: Callable[[str, int], tuple[int, int]],
         outdated: Callable[[str], None],
     ) -> None:
-        """See `ITransport`."""
         self._registry.start = (self._rng.getrandbits(64) or 1, *start) if start is not None else (0, 0, 0)
         self._registry.acknowledged = acknowledged
         self._registry.outdated = outdated
@@ -148,7 +137,6 @@ class PeerTransport:
             peer.recheck_link()
 
     def join(self, cluster_id: str) -> None:
-        """See `ITransport`."""
         before, self._registry.us = self._registry.us, attrs.evolve(self._registry.us, cluster_id=cluster_id)
         if before.cluster_id or self._acceptor is None:
             return
@@ -160,29 +148,23 @@ class PeerTransport:
             peer.redial_unless_in(cluster_id)
 
     def watch_claims(self, claimed: Callable[[str], None]) -> None:
-        """See `ITransport`."""
         self._registry.claimed = claimed
 
     def set_timing(self, timing: Timing) -> None:
-        """See `ITransport`."""
         self._registry.timing = timing
 
     def require_level(self, level: Level) -> None:
-        """See `ITransport`."""
         self._registry.required_level = level
 
     def advertise(self, addresses: Addresses) -> None:
-        """See `ITransport`."""
         self._registry.advertised = addresses
 
     def send(self, receiver_id: str, message: Message | ClientMessage) -> None:
-        """See `ITransport`."""
         peer = self._peers.get(receiver_id)
         if peer is not None:
             peer.send(message)
 
     def send_snapshot(self, receiver_id: str, snapshot: Snapshot, reader: ISnapshotReader) -> SnapshotTransfer:
-        """See `ITransport`."""
         transfer = SnapshotTransfer(
             self._reactor,
             self._registry,
@@ -199,35 +181,28 @@ class PeerTransport:
         return transfer
 
     def flush(self) -> None:
-        """See `ITransport`."""
         for peer in self._peers.values():
             peer.flush()
 
     def addresses(self, server_id: str) -> Addresses:
-        """See `ITransport`."""
         return self._registry.addresses(server_id)
 
     def takes_requests(self, server_id: str) -> bool | None:
-        """See `ITransport`."""
         peer = self._peers.get(server_id)
         return None if peer is None else peer.takes_requests
 
     def timings(self) -> Mapping[str, Timing]:
-        """See `ITransport`."""
         return self._registry.timings
 
     def identities(self) -> Mapping[str, Identity]:
-        """See `ITransport`."""
         return self._registry.identities
 
     def link_status(self, server_id: str) -> str:
-        """See `ITransport`."""
         peer = self._peers.get(server_id)
         return "not a peer" if peer is None else peer.status
 
     @property
     def refusal(self) -> str:
-        """See `ITransport`."""
         return self._registry.refusal
 
     def probe(self, server_id: str, address: str) -> Deferred[str]:
@@ -248,7 +223,6 @@ class PeerTransport:
         return 0 if peer is None else peer.dropped_messages
 
     def stop(self) -> Deferred[None]:
-        """See `ITransport`."""
         self._logger.is_silent = True
         pending: list[Deferred[Any]] = []
         if self._port is not None:

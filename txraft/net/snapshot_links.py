@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IDelayedCall, IStreamClientEndpoint
 from twisted.logger import Logger
@@ -94,7 +95,6 @@ class SnapshotTransfer(Dialler["SendingLink"]):
         self.dial()
 
     def cancel(self) -> None:
-        """See `ISnapshotTransfer`."""
         self._end("the transfer was cancelled")
 
     def _end(self, reason: str) -> None:
@@ -229,6 +229,7 @@ class SendingLink(Link):
         self._transfer.lost(reason)
 
 
+@attrs.define(eq=False)
 class SnapshotReception:
     """
     Receives one snapshot on one connection.
@@ -239,18 +240,15 @@ class SnapshotReception:
     :ivar is_complete: whether the whole snapshot has arrived and is durable.
     """
 
-    def __init__(
-        self, sender: str, accept: AcceptSnapshot, write: Callable[[bytes], object], close: Callable[[str], None]
-    ) -> None:
-        self.is_complete = False
-        self._sender = sender
-        self._accept = accept
-        self._write = write
-        self._close = close
-        self._offer: Snapshot | None = None
-        self._partial: Any = None
-        self._pending_bytes = 0
-        self._is_over = False
+    _sender: str
+    _accept: AcceptSnapshot
+    _write: Callable[[bytes], object]
+    _close: Callable[[str], None]
+    is_complete: bool = False
+    _offer: Snapshot | None = None
+    _partial: Any = None
+    _pending_bytes: int = 0
+    _is_over: bool = False
 
     def frames_received(self, frames: list[bytes]) -> None:
         """

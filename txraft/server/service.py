@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, cast
 
+import attrs
 from twisted.application.service import MultiService, Service
 from twisted.internet import tcp
 from twisted.internet.defer import Deferred, execute, gatherResults
@@ -155,7 +156,6 @@ class ServerProcess(ServerService):
         gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))
 
     def stopService(self) -> Deferred[Any]:
-        """Stop all parts."""
         notify("STOPPING=1")
         return super().stopService()
 
@@ -188,7 +188,6 @@ class Part(MultiService):
         self._try(super().privilegedStartService)
 
     def startService(self) -> None:
-        """Start the children."""
         self._try(super().startService)
 
     def _try(self, start: Callable[[], None]) -> None:
@@ -321,7 +320,6 @@ class Greeting(Service):
         self._warnings = warnings
 
     def startService(self) -> None:
-        """Log."""
         super().startService()
         log.info("{summary}", summary=self._summary)
         for sentence in self._warnings():
@@ -334,6 +332,7 @@ def unchanged(factory: IProtocolFactory) -> IProtocolFactory:
 
 
 @implementer(IStreamServerEndpoint)
+@attrs.define(eq=False, repr=False, slots=False)
 class ReservedPort(Service):
     """
     A TCP port. The service binds it when it starts, and accepts connections after `listen`.
@@ -344,20 +343,12 @@ class ReservedPort(Service):
     :param peers: who connects to this port.
     """
 
-    def __init__(
-        self,
-        reactor: Any,
-        host: str,
-        port: int,
-        secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
-        peers: Peers = Peers.OPERATORS,
-    ) -> None:
-        self._reactor = reactor
-        self._secure = secure
-        self._peers = peers
-        self._host = host
-        self._port = port
-        self._socket: socket.socket | None = None
+    _reactor: Any
+    _host: str
+    _port: int
+    _secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged
+    _peers: Peers = Peers.OPERATORS
+    _socket: socket.socket | None = None
 
     def privilegedStartService(self) -> None:
         """

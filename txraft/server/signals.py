@@ -69,6 +69,7 @@ def open_log(twistd: Mapping[str, Any]) -> LogFile | None:
     return LogFile(os.path.abspath(path or "twistd.log"), (uid, gid))
 
 
+@attrs.define(eq=False)
 class Reload:
     """
     Takes over the changes in raft.conf and in the files that it names.
@@ -78,15 +79,9 @@ class Reload:
     :param effects: what to do with the new `Config` for each key that needs no restart. May raise `ConfigError`.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        read: Callable[[], Deferred[Config]],
-        effects: Mapping[str, Callable[[Config], None]],
-    ) -> None:
-        self._config = config
-        self._read = read
-        self._effects = effects
+    _config: Config
+    _read: Callable[[], Deferred[Config]]
+    _effects: Mapping[str, Callable[[Config], None]]
 
     def __call__(self) -> Deferred[None]:
         """Log what was reloaded, and which changes need a restart. If raft.conf has an error, nothing changes."""
