@@ -44,7 +44,6 @@ class Route:
     and is None if the response is a file. `body` is None for GET.
     """
 
-    method: str
     path: str
     name: str
     summary: str
@@ -53,6 +52,10 @@ class Route:
     body: type[schema.Fields] | None = None
     parameters: type[schema.Fields] = schema.Fields
     respond: Callable[[Any], AnyResponse] = json_response
+
+    @property
+    def method(self) -> str:
+        return "GET" if self.body is None else "POST"
 
 
 def _members(operations: Operations, _: dict[str, Any]) -> object:
@@ -80,9 +83,8 @@ _CHANGE = (
 _ANYWHERE = " Any server can do this, and the request may be repeated."
 
 ROUTES = (
-    Route("GET", "/v1/status", "status", "Show what this server is doing.", schema.Status, lambda ops, _: ops.status()),
+    Route("/v1/status", "status", "Show what this server is doing.", schema.Status, lambda ops, _: ops.status()),
     Route(
-        "GET",
         "/v1/health",
         "health",
         "Return the verdict on the cluster, and the state of each member. The HTTP status is 200 for every verdict.",
@@ -90,7 +92,6 @@ ROUTES = (
         lambda ops, _: ops.cluster_health(),
     ),
     Route(
-        "GET",
         "/v1/history",
         "history",
         "Return the cluster's load in the last five minutes, and the last events that this server has noticed.",
@@ -98,7 +99,6 @@ ROUTES = (
         lambda ops, _: ops.recent(),
     ),
     Route(
-        "GET",
         "/v1/members",
         "members",
         "List the members of the cluster, as this server knows them.",
@@ -106,7 +106,6 @@ ROUTES = (
         _members,
     ),
     Route(
-        "GET",
         "/v1/why",
         "why",
         "List what this server is waiting for, one sentence for each reason.",
@@ -114,7 +113,6 @@ ROUTES = (
         _why,
     ),
     Route(
-        "GET",
         "/v1/log",
         "log",
         "Return a page of this server's log.",
@@ -123,7 +121,6 @@ ROUTES = (
         parameters=schema.LogPage,
     ),
     Route(
-        "GET",
         "/v1/progress",
         "progress",
         "Show the progress of the change that this leader is making.",
@@ -131,7 +128,6 @@ ROUTES = (
         lambda ops, _: ops.progress(),
     ),
     Route(
-        "POST",
         "/v1/members/add",
         "add",
         "Add voters or learners. Learners receive the log, but have no vote. This also turns learners into voters, and "
@@ -141,7 +137,6 @@ ROUTES = (
         schema.Add,
     ),
     Route(
-        "POST",
         "/v1/members/remove",
         "remove",
         "Remove servers from the cluster." + _CHANGE,
@@ -150,7 +145,6 @@ ROUTES = (
         schema.Remove,
     ),
     Route(
-        "POST",
         "/v1/members/replace",
         "replace",
         "Replace servers with new ones, in one change." + _CHANGE,
@@ -159,7 +153,6 @@ ROUTES = (
         schema.Replace,
     ),
     Route(
-        "POST",
         "/v1/members/move",
         "move",
         "Tell the cluster the new addresses of members that have moved with their data. They keep their ids and roles."
@@ -169,7 +162,6 @@ ROUTES = (
         schema.Move,
     ),
     Route(
-        "POST",
         "/v1/members/plan",
         "plan",
         "Dry run of a change: show its result, and whether the leader can reach the new servers. Changes nothing.",
@@ -178,7 +170,6 @@ ROUTES = (
         schema.DryRun,
     ),
     Route(
-        "POST",
         "/v1/bootstrap",
         "bootstrap",
         "Begin a new, empty cluster without the servers of `servers` that are missing. Refused if one has data.",
@@ -187,7 +178,6 @@ ROUTES = (
         schema.Fields,
     ),
     Route(
-        "POST",
         "/v1/transfer",
         "transfer",
         "Hand the leadership over to another voter. The response comes when that voter leads.",
@@ -196,7 +186,6 @@ ROUTES = (
         schema.Transfer,
     ),
     Route(
-        "POST",
         "/v1/snapshot",
         "snapshot",
         "Take a snapshot on this server. The response comes when the snapshot is on disk.",
@@ -205,7 +194,6 @@ ROUTES = (
         schema.Fields,
     ),
     Route(
-        "POST",
         "/v1/check",
         "check",
         "Compare the states of all members now. The response comes when those that are up have reported. Only the "
@@ -215,7 +203,6 @@ ROUTES = (
         schema.Fields,
     ),
     Route(
-        "POST",
         "/v1/rebuild",
         "rebuild",
         "Begin to replace the state of a server that differs by the majority's. The status shows the progress in "
@@ -225,7 +212,6 @@ ROUTES = (
         schema.Rebuild,
     ),
     Route(
-        "POST",
         "/v1/read_index",
         "read_index",
         "Return an index that covers every write acknowledged before this request. Only the leader can do this; "
@@ -235,7 +221,6 @@ ROUTES = (
         schema.Fields,
     ),
     Route(
-        "POST",
         "/v1/backup",
         "backup",
         "Take a snapshot, and return the file as a backup. On the leader, it contains every write acknowledged before "
@@ -247,7 +232,6 @@ ROUTES = (
         respond=_file,
     ),
     Route(
-        "GET",
         "/v1/users",
         "users",
         "List the users of the cluster, as this server knows them.",
@@ -255,7 +239,6 @@ ROUTES = (
         lambda ops, _: ops.users(),
     ),
     Route(
-        "POST",
         "/v1/users/add",
         "add_user",
         "Add a user. As soon as there is one, all clients have to log in." + _CHANGE,
@@ -264,7 +247,6 @@ ROUTES = (
         schema.AddUser,
     ),
     Route(
-        "POST",
         "/v1/users/change",
         "change_user",
         "Change a user's password or rights. What the request doesn't name stays as it was." + _CHANGE,
@@ -273,7 +255,6 @@ ROUTES = (
         schema.ChangeUser,
     ),
     Route(
-        "POST",
         "/v1/users/remove",
         "remove_user",
         "Remove a user. Without users, all clients can do everything, so the last one needs last=true." + _CHANGE,
@@ -282,7 +263,6 @@ ROUTES = (
         schema.RemoveUser,
     ),
     Route(
-        "GET",
         "/v1/jobs",
         "jobs",
         "List the queues, locks and schedules of the state machine's parts.",
@@ -291,7 +271,6 @@ ROUTES = (
         parameters=schema.JobsPage,
     ),
     Route(
-        "GET",
         "/v1/jobs/failed",
         "failed_jobs",
         "List the jobs that have used up their attempts.",
@@ -300,7 +279,6 @@ ROUTES = (
         parameters=schema.FailedPage,
     ),
     Route(
-        "POST",
         "/v1/jobs/retry",
         "retry_jobs",
         "Queue failed jobs again, with all their attempts." + _ANYWHERE,
@@ -309,7 +287,6 @@ ROUTES = (
         schema.Settle,
     ),
     Route(
-        "POST",
         "/v1/jobs/drop",
         "drop_jobs",
         "Delete failed jobs." + _ANYWHERE,
@@ -318,7 +295,6 @@ ROUTES = (
         schema.Settle,
     ),
     Route(
-        "POST",
         "/v1/locks/acquire",
         "acquire_lock",
         "Take a lock. With wait_ms, join its line: if the lock is taken, the response comes after this time or at the "
@@ -328,7 +304,6 @@ ROUTES = (
         schema.Acquire,
     ),
     Route(
-        "POST",
         "/v1/locks/renew",
         "renew_lock",
         "Keep a lock for lease_ms from now." + _ANYWHERE,
@@ -337,7 +312,6 @@ ROUTES = (
         schema.Renew,
     ),
     Route(
-        "POST",
         "/v1/locks/release",
         "release_lock",
         "Give up a lock, or a place in its line." + _ANYWHERE,
@@ -346,7 +320,6 @@ ROUTES = (
         schema.Release,
     ),
     Route(
-        "POST",
         "/v1/locks/once",
         "take_turn",
         "Take the turn of this period, unless another claim has had it." + _ANYWHERE,
@@ -414,7 +387,7 @@ def document() -> dict[str, Any]:
     }
 
 
-_DOCUMENT_ROUTE = Route("GET", DOCUMENT_PATH, "openapi", "Return this document.", dict, lambda ops, query: document())
+_DOCUMENT_ROUTE = Route(DOCUMENT_PATH, "openapi", "Return this document.", dict, lambda ops, query: document())
 
 
 def document_endpoint() -> Endpoint:
