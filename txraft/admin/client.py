@@ -392,7 +392,10 @@ class AdminClient:
             leader = next((member for member in members if member["is_leader"]), None)
             wanted = leader if server is None else _member(members, server, leader)
             if wanted is not None:
-                return self.last_asked if wanted["link"] == "this server" else _admin_port(wanted)
+                address = self.last_asked if wanted["link"] == "this server" else read_address(wanted["admin_address"])
+                if address is None:
+                    raise BadRequest(f"the admin port of {wanted['server_id']} is not known; name it with --server")
+                return address
         raise NotLeader(None)
 
     async def _anywhere(self, path: str) -> Answer:
@@ -540,13 +543,6 @@ def _member(members: Sequence[Answer], server: str, leader: Answer | None) -> An
     if server not in by_id:
         raise BadRequest(f"{server} is not a member of this cluster; the members are {', '.join(by_id) or 'unknown'}")
     return by_id[server]
-
-
-def _admin_port(member: Answer) -> str:
-    address = read_address(member["admin_address"])
-    if address is None:
-        raise BadRequest(f"the admin port of {member['server_id']} is not known; name it with --server")
-    return address
 
 
 def read_address(text: object) -> str | None:
@@ -729,7 +725,8 @@ async def _typed(server: str, exchange: Deferred[Answer], download: Download | N
     except _NOT_ANSWERED as error:
         if download is not None and download.size is not None:
             raise Interrupted(server, download.received, download.size, _words(error)) from error
-        kind = NoAnswer if _is_lost(error) else BadAnswer
+        # Either the connection failed, or the server sent something wrong.
+        kind = NoAnswer if isinstance(_innermost(error), ConnectionClosed | DeferredTimeout) else BadAnswer
         raise kind(server, _words(error)) from error
 
 
@@ -763,11 +760,6 @@ def _read_problem(status: int, error: Answer) -> Problem:
 def _innermost(error: BaseException) -> BaseException:
     reasons = getattr(error, "reasons", ())
     return reasons[0].value if reasons else error
-
-
-def _is_lost(error: BaseException) -> bool:
-    """Return True if the connection failed, and False if the server sent something wrong."""
-    return isinstance(_innermost(error), ConnectionClosed | DeferredTimeout)
 
 
 def _words(error: BaseException) -> str:

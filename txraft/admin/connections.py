@@ -12,16 +12,15 @@ from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime, 
 from twisted.internet.protocol import Factory
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 
-from txraft.net.addresses import format_address
+from txraft.net.tcp import describe_address
 
 CLOSE_S = 1.0
 """When the server stops, a connection has this much time to send its remaining data."""
 
 
-def peer_name(address: object) -> str:
+def peer_name(address: IAddress | None) -> str:
     """Return a client's address as host:port, for the log."""
-    host, port = getattr(address, "host", None), getattr(address, "port", None)
-    return format_address(host, port) if host and port else str(address)
+    return describe_address(address)[1]
 
 
 class Connections(WrappingFactory):

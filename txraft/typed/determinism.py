@@ -95,15 +95,16 @@ def _doubts(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError
 
 
 def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
-    for function in _queries(machine):
-        for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
-            why = f"is a @query, but changes {changed} on the server that it asks; use @command"
-            yield _at(function, line, why)
-    for function in _proposers(machine):
-        for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
-            yield _at(
-                function, line, f"is @on_leader, but changes {changed} on the leader alone; let its command do so"
-            )
+    methods = _methods(machine)
+    queries = [each for each in methods if hasattr(each, "txraft_kind") and not is_command(each)]
+    proposers = [each for each in methods if hasattr(each, "txraft_proposes")]
+    for functions, why in (
+        (queries, "is a @query, but changes {} on the server that it asks; use @command"),
+        (proposers, "is @on_leader, but changes {} on the leader alone; let its command do so"),
+    ):
+        for function in functions:
+            for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
+                yield _at(function, line, why.format(changed))
     yield from _outside_world(_changing(machine))
 
 
@@ -211,20 +212,15 @@ def _changing(machine: type[Machine]) -> list[types.FunctionType]:
     """Return the methods of the user's class that may change the state."""
     return [
         function
-        for _, function in inspect.getmembers(machine, inspect.isfunction)
+        for function in _methods(machine)
         if function.__module__ != Machine.__module__
         and (not hasattr(function, "txraft_kind") or is_command(function))
         and not (hasattr(function, "txraft_helper") or hasattr(function, "txraft_proposes"))
     ]
 
 
-def _proposers(machine: type[Machine]) -> list[types.FunctionType]:
-    return [each for _, each in inspect.getmembers(machine, inspect.isfunction) if hasattr(each, "txraft_proposes")]
-
-
-def _queries(machine: type[Machine]) -> list[types.FunctionType]:
-    functions = inspect.getmembers(machine, inspect.isfunction)
-    return [function for _, function in functions if hasattr(function, "txraft_kind") and not is_command(function)]
+def _methods(machine: type[Machine]) -> list[types.FunctionType]:
+    return [function for _, function in inspect.getmembers(machine, inspect.isfunction)]
 
 
 def _normal(function: types.FunctionType) -> str:
