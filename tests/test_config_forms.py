@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import threading
 
 import pytest
 
@@ -276,3 +278,15 @@ def test_an_own_name_that_is_not_in_dns_is_an_error_of_its_own(hosts):
     with pytest.raises(ExceptionGroup) as caught:
         parse("interface=n1")
     assert [type(error) for error in caught.value.exceptions] == [NotInDns]
+
+
+def test_a_configuration_from_a_pipe_can_be_loaded_again(tmp_path):
+    """`twistd` loads it more than once."""
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    writing = threading.Thread(target=pipe.write_text, args=["servers=127.0.0.1:7001\nrpc_port=7001\n"], daemon=True)
+    writing.start()
+    first = load_config(str(pipe))
+    writing.join()
+    pipe.unlink()
+    assert load_config(str(pipe)).rpc_port == first.rpc_port == 7001

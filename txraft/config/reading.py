@@ -226,8 +226,7 @@ def load_config(
     if path is None:
         return parse_config("", "", overrides, machine_name, environ, machine_keys)
     try:
-        with open(path, "rb") as file:
-            content = file.read(MAX_FILE_BYTES + 1)
+        content = _read(path) if os.path.isfile(path) else _read_once(path)
     except OSError as error:
         advice = "; `raftctl init` writes one" if isinstance(error, FileNotFoundError) else ""
         raise ExceptionGroup(path, [ConfigError(f"can't read this file: {error.strerror}{advice}", path)]) from None
@@ -236,6 +235,15 @@ def load_config(
     if len(content) > MAX_FILE_BYTES or "\0" in text:
         raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
     return parse_config(text, path, overrides, machine_name, environ, machine_keys)
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read(MAX_FILE_BYTES + 1)
+
+
+_read_once = functools.cache(_read)
+"""For a pipe, as in `--config <(envsubst < raft.conf)`. A server loads its configuration several times."""
 
 
 def parse_config(
