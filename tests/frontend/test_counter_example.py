@@ -92,8 +92,12 @@ def test_a_client_with_too_many_pending_lines_has_to_wait(port: Port) -> None:
     assert client.transport.producerState == "producing"
 
 
-def test_thousands_of_lines_that_are_answered_at_once_do_not_recurse(port: Port) -> None:
-    assert len(Client(port).send(b"\n" * 5000)) == 5000
+def test_lines_that_are_answered_at_once_take_a_turn_each(port: Port) -> None:
+    client = Client(port)
+    client.send()
+    client.protocol.dataReceived(b"\n" * 2000)
+    assert client.transport.value().count(b"\n") == 1
+    assert len(client.send()) == 2000
 
 
 def test_a_client_that_does_not_read_gets_no_more_replies_until_it_does(port: Port) -> None:

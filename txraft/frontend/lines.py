@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IHalfCloseableProtocol
 from twisted.internet.protocol import connectionDone
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -84,8 +85,9 @@ class LineConnection(Connection):
     def users_changed(self) -> None:
         """Answer the lines that have waited for this server's start."""
         if self.host.logins.problem is not None:
-            while self._lines:
-                self._reply(_error(self.host.logins.problem))
+            self.send((_error(self.host.logins.problem) + b"\r\n") * len(self._lines))
+            self._lines.clear()
+            self.pending = self.pending_bytes = 0
         self._go_on()
 
     def caught_up(self) -> None:
@@ -105,6 +107,9 @@ class LineConnection(Connection):
                 self._reply(await self.answer(self._lines[0].removesuffix(b"\r")))
             except (Refusal, FatalError) as error:
                 self._reply(_error(error))
+            if self._lines:
+                # Thousands of lines that are answered at once would keep the reactor from sending heartbeats.
+                await deferLater(self.host.reactor, 0)
         self._is_answering = False
         if self._is_finishing and not self._lines:
             self.close()
