@@ -7,7 +7,7 @@ from typing import Any
 from treq.client import HTTPClient
 from twisted.internet.address import HostnameAddress
 from twisted.internet.defer import CancelledError, Deferred, fail
-from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError
+from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedError, DNSLookupError
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.iweb import IAgent
@@ -218,6 +218,14 @@ class OutcomeTests(ClientTestCase):
         self.failureResultOf(waiting, CancelledError)
         self.servers.pass_time(30)
         self.assertEqual(len(self.servers.seen), 1)
+
+    def test_a_request_that_is_cancelled_during_the_lookup_of_its_host_is_not_repeated(self) -> None:
+        agent = Silent()
+        # Twisted's endpoint reports that as a failed lookup.
+        agent.request = lambda *_, **__: Deferred(lambda waiting: waiting.errback(DNSLookupError("a")))
+        waiting = AdminClient(Asker(HTTPClient(agent), Clock()), [A, B]).lock("acquire", {}, 3, 10)
+        waiting.cancel()
+        self.failureResultOf(waiting, CancelledError)
 
     def test_a_pending_connection_is_a_timeout(self) -> None:
         agent, clock = Silent(), Clock()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import typing
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlencode
 
@@ -19,7 +19,7 @@ from hyperlink import EncodedURL
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.endpoints import HostnameEndpoint
-from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionClosed, DNSLookupError
+from twisted.internet.error import ConnectError, ConnectionClosed, DNSLookupError
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
@@ -587,7 +587,7 @@ class Asker:
 
         :param timeout_s: seconds until the request fails. None means no limit.
         """
-        exchange = Deferred.fromCoroutine(_cancelled(self._exchange(server, method, path, body, download)))
+        exchange = _cancellable(Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
         if timeout_s is not None:
             exchange.addTimeout(timeout_s, self.clock)
         return Deferred.fromCoroutine(_typed(server, exchange, download))
@@ -665,15 +665,22 @@ def _url(server: str, path: str) -> str | EncodedURL:
     return _Literal.from_text(text) if server.startswith("[") else text
 
 
-async def _cancelled(exchange: Coroutine[Deferred[Any], Any, Answer]) -> Answer:
-    """Run `exchange`. Raise `CancelledError` if it was cancelled, also where treq and Twisted raise something else."""
-    try:
-        return await exchange
-    except (*_NOT_ANSWERED, *_NOT_CONNECTED, ConnectingCancelledError) as error:
-        reasons = [error, *(reason.value for reason in getattr(error, "reasons", ()))]
-        if any(isinstance(reason, CancelledError | ConnectingCancelledError) for reason in reasons):
-            raise CancelledError from error
-        raise
+def _cancellable(exchange: Deferred[Answer]) -> Deferred[Answer]:
+    """
+    Return a Deferred with the same result, which always fails with `CancelledError` when it is cancelled.
+
+    Twisted turns a cancellation into other errors, such as a failed lookup. The client would then ask the next server.
+    """
+    is_cancelled = False
+
+    def cancel(_: object) -> None:
+        nonlocal is_cancelled
+        is_cancelled = True
+        exchange.cancel()
+
+    outer: Deferred[Any] = Deferred(cancel)
+    exchange.addBoth(lambda result: None if is_cancelled else outer.callback(result))
+    return outer
 
 
 async def _save(server: str, response: Any, download: Download) -> None:
