@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from tests.support.lone_parts import seconds
-from txraft import Machine
+from txraft import Machine, command
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.typed.calls import encode_call
 from txraft.typed.parts import parts_in
@@ -38,6 +38,10 @@ class Frozen(Machine):
     locks: Locks
     mails: Jobs[Mail] = Jobs(max_jobs=6, max_failed=2)
     schedule: Schedule
+
+    @command
+    def limit(self, max_jobs: int) -> None:
+        self.mails.set_limits(max_jobs)
 
 
 def call(method: Any, *args: object, **kwargs: object) -> bytes:
@@ -73,7 +77,7 @@ def story() -> list[bytes | int | None]:
         call(mails.drop, 3),
         call(mails.retry_all, "q"),
         call(mails.drop_all, "q"),
-        call(mails.set_limits, 1),
+        call(Frozen.limit, 1),
         call(mails.put, Mail("full")),
         25,
         *(call(mails.claim, worker) for worker in ("w1", "w2")),

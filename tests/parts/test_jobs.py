@@ -11,7 +11,8 @@ from datetime import timedelta
 import pytest
 
 from tests.support.lone_parts import seconds, spend, state_of
-from txraft.parts import Claimed, Failed, Jobs, QueueFull, QueueInfo, Totals
+from txraft.parts import Claimed, Coordinator, Failed, Jobs, QueueFull, QueueInfo, Totals
+from txraft.typed.calls import encode_call
 
 
 def run(jobs: Jobs, error: str | None = None, queue: str = "") -> object:
@@ -141,6 +142,15 @@ def test_a_full_queue_refuses_a_job_and_can_say_so_in_advance() -> None:
     jobs.set_limits(None)
     jobs.put("c", delay=seconds(1))
     assert jobs.overview() == [QueueInfo("", waiting=2, ready=1, running=1, failed=0, due=timedelta())]
+
+
+def test_the_coordinator_has_a_limit_and_only_there_can_clients_change_it() -> None:
+    coordinator = Coordinator()
+    assert coordinator.jobs.max_jobs == 1_000_000
+    coordinator.set_limits(5)
+    assert (coordinator.jobs.max_jobs, coordinator.jobs.max_failed) == (5, 10_000)
+    with pytest.raises(TypeError, match="isn't a command"):
+        encode_call(Jobs.set_limits, (1,), {})
 
 
 def test_a_payload_does_not_change_with_the_state_that_it_came_from() -> None:

@@ -12,7 +12,7 @@ from tests.support.audited import Audited
 from tests.support.lone_parts import seconds
 from tests.support.seeds import seeds
 from tests.support.simulated_clients import Network
-from txraft import Machine
+from txraft import Machine, command
 from txraft.client.driver import result_of
 from txraft.errors import Refusal
 from txraft.parts import Jobs, Locks, Schedule
@@ -61,12 +61,19 @@ class Plain(Machine):
     locks: Locks
     jobs: Jobs[str]
     schedule: Schedule
+    orders: list[str]
+
+    @command
+    def order(self, item: str) -> None:
+        """As in the docs. No call of a client may make this fail in its middle."""
+        self.orders.append(item)
+        self.jobs.put(item)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_invented_calls_break_no_check_and_change_nothing_when_they_fail(seed: int) -> None:
-    run_options(Options.expand(seed, "standard", f"{__name__}:Plain"))
+    run_options(Options.expand(seed, "calm", f"{__name__}:Plain"))
 
 
 LEASE = seconds(1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from txraft import Machine
+from txraft import Machine, command
 from txraft.parts.jobs import Jobs
 from txraft.parts.locks import Locks
 from txraft.parts.schedule import Schedule
@@ -18,5 +18,10 @@ class Coordinator(Machine):
     """
 
     locks: Locks
-    jobs: Jobs[Any]
+    jobs: Jobs[Any] = Jobs(max_jobs=1_000_000)
     schedule: Schedule
+
+    @command
+    def set_limits(self, max_jobs: int | None, max_failed: int | None = None) -> None:
+        """Change how many jobs each queue of `jobs` takes, a million at first. See `Jobs.set_limits`."""
+        self.jobs.set_limits(max_jobs, max_failed)

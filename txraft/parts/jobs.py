@@ -234,10 +234,11 @@ class Jobs(Machine, Generic[T]):
             name = f"the queue {queue!r}" if queue else "the queue"
             raise QueueFull(f"{name} has {size} jobs, and max_jobs is {self.max_jobs}; try later, or add workers")
 
-    @command
     def set_limits(self, max_jobs: int | None, max_failed: int | None = None) -> None:
         """
         Change the limits of all queues. Jobs above `max_jobs` stay.
+
+        Call this in a command of yours. Clients can't, since only you know whether your commands expect `QueueFull`.
 
         :param max_jobs: None: any number.
         :param max_failed: None: unchanged.
