@@ -90,8 +90,8 @@ An entry is committed when a quorum has it on disk, *if it is of the leader's ow
 isn't enough: a server without it may have a later last term, win an election, and replace it (paper, Figure 8). Older
 entries are committed with the first one of the new term. So each leader begins by appending a no-op.
 
-Followers learn the commit index from the next AppendEntries. A follower whose own clients wait is told at once. The
-commit index needn't be stored: after a restart, the leader tells it again.
+Followers learn the commit index from the next AppendEntries. A follower whose own clients wait is told at once, and
+needn't answer that notice. The commit index needn't be stored: after a restart, the leader tells it again.
 
 Reads
 =====
@@ -99,7 +99,8 @@ Reads
 A leader's state may be outdated, because another leader may have been elected without its knowledge. So a linearizable
 read notes the commit index, waits until a quorum has answered a message that was sent after the read arrived, and is
 answered once that index is applied (thesis §6.4). One round serves all reads that wait. It writes nothing, and trusts
-no clock. A new leader first commits its no-op, since until then it doesn't know what is committed.
+no clock. A new leader first commits its no-op, since until then it doesn't know what is committed. Any quorum will do,
+so a busy leader mostly asks only the quickest one.
 
 Membership
 ==========
