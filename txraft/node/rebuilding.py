@@ -73,8 +73,7 @@ class Rebuilder:
 
         :param index: of the rebuild; 0 if the server differs, and receives the snapshot because it lacks entries.
         """
-        saved: Deferred[None] = self._saving.run(self._save, offer, (self._state.origin, index))
-        return saved
+        return self._saving.run(self._save, offer, (self._state.origin, index))
 
     async def _save(self, offer: Snapshot, key: tuple[int, int]) -> None:
         archive: Any = ISnapshotArchive(self._store, None)

@@ -342,8 +342,7 @@ class SnapshotReceiver:
 
     def _become(self, snapshot: Snapshot) -> Deferred[None]:
         """Restore the state from a snapshot after all earlier ones, unless one of them was as new."""
-        restored: Deferred[None] = self._restoring.run(self._restore, snapshot)
-        return restored
+        return self._restoring.run(self._restore, snapshot)
 
     @inlineCallbacks
     def _restore(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, None]:

@@ -264,8 +264,7 @@ class _LockedRun:
         renewing = Deferred.fromCoroutine(self._renew(watchdog, token, asked_at))
         renewing.addErrback(lambda failure: failure.trap(CancelledError))
         try:
-            outcome: Outcome = await deferToThread(watchdog.wait)
-            return outcome
+            return await deferToThread(watchdog.wait)
         finally:
             renewing.cancel()
 

@@ -99,8 +99,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     try:
         parser = make_parser(wanted)
         module = sys.modules.get(COMMANDS[wanted[0]][0]) if wanted and wanted[0] in COMMANDS else None
-        options: argparse.Namespace = getattr(module, "parse_words", argparse.ArgumentParser.parse_args)(parser, words)
-        return options
+        return getattr(module, "parse_words", argparse.ArgumentParser.parse_args)(parser, words)
     except SystemExit as end:
         # For a monitor, 2 would mean that the cluster is unavailable.
         if end.code and wanted == ["health"]:

@@ -232,8 +232,7 @@ class _Process:
         line = self._process.stdout.readline()
         if not line:
             raise RuntimeError(f"the process with PYTHONHASHSEED={self.hash_seed} has ended, status {self._end()}")
-        difference: Difference | None = msgspec.convert(json.loads(line), Difference | None)
-        return difference
+        return msgspec.convert(json.loads(line), Difference | None)
 
     def _end(self) -> int:
         with contextlib.suppress(OSError):

@@ -150,12 +150,10 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         index = max((at for at in self._configurations if at <= meta.last_index), default=0)
         is_right = meta.membership_index == index and meta.membership == self._configurations.get(index)
         self._require(is_right, "a snapshot's membership differs from the log's", meta, index)
-        writer: ISnapshotWriter = self._store.begin(meta)
-        return writer
+        return self._store.begin(meta)
 
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
-        aside: Deferred[ISnapshotStore] = ISnapshotArchive(self._store).set_aside(name, index)
-        return aside
+        return ISnapshotArchive(self._store).set_aside(name, index)
 
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         def received(partial: IPartialSnapshot) -> IPartialSnapshot:

@@ -82,8 +82,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._configurations.clear()
         self._note_membership(meta)
         self._released_index = meta.last_index
-        done: Deferred[None] = self._store.reset(meta)
-        return done
+        return self._store.reset(meta)
 
     def _replay(self, runs: Sequence[EntryRun]) -> None:
         for run in runs:
@@ -111,5 +110,4 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
 
     def close(self) -> Deferred[None]:
         self._is_closing = True
-        closed: Deferred[None] = self._store.close()
-        return closed
+        return self._store.close()
