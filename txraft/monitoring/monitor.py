@@ -7,14 +7,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 import attrs
-from twisted.application.service import Service
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, LogLevel
 
 from txraft.monitoring import reports
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE
+from txraft.util.clock import Periodic
 
 LOOK_S = 0.25
 SAMPLE_S = 1.0
@@ -66,7 +65,7 @@ class History:
     events: deque[Event] = attrs.field(factory=lambda: deque(maxlen=KEPT_EVENTS))
 
 
-class Monitor(Service):
+class Monitor(Periodic):
     """Looks at the cluster's health and fills `history`: four times a second, or once while all stays well."""
 
     _log = Logger()
@@ -74,12 +73,11 @@ class Monitor(Service):
     def __init__(
         self, health: Health, history: History, clock: IReactorTime, wall_s: Callable[[], float] = time.time
     ) -> None:
+        super().__init__(clock, LOOK_S, self._look_safely)
         self._health = health
         self._history = history
         self._clock = clock
         self._wall_s = wall_s
-        self._loop = LoopingCall(self._look_safely)
-        self._loop.clock = clock
         self._last: ClusterHealth | None = None
         self._announced_term = 0
         self._sent: object = None
@@ -96,13 +94,6 @@ class Monitor(Service):
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
         self._note("start", f"{node.settings.server_id} started.")
-        self._loop.start(LOOK_S, now=False)
-
-    def stopService(self) -> None:
-        """Stop looking."""
-        super().stopService()
-        if self._loop.running:
-            self._loop.stop()
 
     def _look_safely(self) -> None:
         try:
@@ -123,7 +114,7 @@ class Monitor(Service):
         elif self._is_settled and self._health.stays_calm():
             return
         health = self._health.look()
-        self._send(health, is_due)
+        self._send(is_due)
         if is_due:
             self._sample()
         for kind, sentence in self._changes(health):
@@ -143,7 +134,7 @@ class Monitor(Service):
         writes = applied.count - count
         self._health.load = writes / (now - then), (applied.sum_s - sum_s) / writes if writes else None
 
-    def _send(self, health: ClusterHealth, is_due: bool) -> None:
+    def _send(self, is_due: bool) -> None:
         """Send this server's report each second, and at once if it has news."""
         own = self._health.own
         news = own.term, own.leader_id, [*own.down], [finding.code for finding in own.findings]

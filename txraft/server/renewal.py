@@ -8,14 +8,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from twisted.application.service import Service
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from txraft.config.keys import Config
 from txraft.errors import ConfigError
 from txraft.net import refused
 from txraft.net.client_tls import own_files
+from txraft.util.clock import Periodic
 from txraft.util.watched import stamp
 
 POLL_S = 2.0
@@ -26,7 +25,7 @@ Effect = Callable[[Config], None]
 log = Logger()
 
 
-class Renewal(Service):
+class Renewal(Periodic):
     """
     Looks at the files regularly. While new files can't be used, the old ones stay active.
 
@@ -35,24 +34,12 @@ class Renewal(Service):
     """
 
     def __init__(self, reactor: Any, config: Config, effects: Mapping[str, Effect]) -> None:
+        super().__init__(reactor, POLL_S, self._look)
         self._effects = effects
         self.effects = {key: partial(self._take, key) if key in KEYS else effect for key, effect in effects.items()}
         self._active = {key: (config, _stamp(key, config)) for key in KEYS if key in effects and getattr(config, key)}
         self._failed: set[str] = set()
         self._problems: dict[str, str] = {}
-        self._poll = LoopingCall(self._look)
-        self._poll.clock = reactor
-
-    def startService(self) -> None:
-        """Start to look."""
-        super().startService()
-        self._poll.start(POLL_S, now=False)
-
-    def stopService(self) -> None:
-        """Stop to look."""
-        super().stopService()
-        if self._poll.running:
-            self._poll.stop()
 
     def warnings(self) -> list[str]:
         """Return a sentence for each key whose new files can't be used."""

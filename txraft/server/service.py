@@ -19,7 +19,6 @@ from twisted.internet import tcp
 from twisted.internet.defer import Deferred, execute, gatherResults
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.components import Componentized
 from zope.interface import implementer
@@ -31,6 +30,7 @@ from txraft.node.memory import recent_memory_reasons
 from txraft.node.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.server.open_files import LimitedFactory, Peers
 from txraft.server.supervision import notify
+from txraft.util.clock import Periodic
 
 log = Logger()
 
@@ -293,23 +293,11 @@ class DeathWatch(Service):
             self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index)
 
 
-class FileCheck(Service):
+class FileCheck(Periodic):
     """Looks regularly whether somebody has deleted files of the running server, and has them written again."""
 
     def __init__(self, reactor: Any, node: RaftNode) -> None:
-        self._check = LoopingCall(node.snapshots.restore_files)
-        self._check.clock = reactor
-
-    def startService(self) -> None:
-        """Start to check."""
-        super().startService()
-        self._check.start(FILE_CHECK_S)
-
-    def stopService(self) -> None:
-        """Stop to check."""
-        super().stopService()
-        if self._check.running:
-            self._check.stop()
+        super().__init__(reactor, FILE_CHECK_S, node.snapshots.restore_files, now=True)
 
 
 class Greeting(Service):

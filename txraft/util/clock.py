@@ -1,4 +1,4 @@
-"""The clock of a server's timers."""
+"""The clock of a server's timers, and a service that does something regularly."""
 
 from __future__ import annotations
 
@@ -6,7 +6,27 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from twisted.application.service import Service
 from twisted.internet.base import DelayedCall, ReactorBase
+from twisted.internet.task import LoopingCall
+
+
+class Periodic(Service):
+    """Calls `work` every `interval_s`, and with `now` also at the start. Unlike `TimerService`, it stops at once."""
+
+    def __init__(self, clock: Any, interval_s: float, work: Callable[[], object], now: bool = False) -> None:
+        self._loop = LoopingCall(work)
+        self._loop.clock = clock
+        self._interval_s, self._now = interval_s, now
+
+    def startService(self) -> None:
+        super().startService()
+        self._loop.start(self._interval_s, self._now)
+
+    def stopService(self) -> None:
+        super().stopService()
+        if self._loop.running:
+            self._loop.stop()
 
 
 def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.monotonic) -> None:
