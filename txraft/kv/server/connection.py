@@ -82,12 +82,9 @@ class Block:
 
 
 _SUBSCRIBED = b"use another connection, or send RESET"
-_BLOCKING: dict[bytes, Block] = {
-    name: Block(name, advice, ended_by)
-    for name, advice, ended_by in (
-        (b"SSUBSCRIBE", _SUBSCRIBED, {b"SUNSUBSCRIBE": None}),
-        (b"MONITOR", _SUBSCRIBED, {}),
-    )
+_BLOCKING = {
+    b"SSUBSCRIBE": Block(b"SSUBSCRIBE", _SUBSCRIBED, {b"SUNSUBSCRIBE": None}),
+    b"MONITOR": Block(b"MONITOR", _SUBSCRIBED, {}),
 }
 """Commands that this server doesn't have, but that change what the next ones mean."""
 

@@ -8,33 +8,11 @@ from typing import Any
 
 import attrs
 
-from txraft.kv.server.connection import (
-    WRONG_DATABASE,
-    Session,
-    acl,
-    auth,
-    client,
-    echo,
-    hello,
-    missing_command,
-    ping,
-    quit_,
-    reset,
-    select,
-    unknown_subcommand,
-)
+from txraft.kv.server import connection, transactions
+from txraft.kv.server.connection import WRONG_DATABASE, Session, missing_command, unknown_subcommand
 from txraft.kv.server.info import cluster, config, info, mode_of_cluster_clients, role, time_, wait
 from txraft.kv.server.notifications import psubscribe, punsubscribe, subscribe, unsubscribe
-from txraft.kv.server.transactions import (
-    Transaction,
-    discard,
-    exec_,
-    is_script_query,
-    multi,
-    sources_in,
-    unwatch,
-    watch,
-)
+from txraft.kv.server.transactions import Transaction, is_script_query, sources_in
 from txraft.kv.store import scripts
 from txraft.kv.store.calls import COUNTED_KEYS
 from txraft.kv.store.commands import MAX_ARGUMENTS, TABLE, Arguments, Command, Kind, WrongRequest, find_command
@@ -201,33 +179,33 @@ _FLAGS = {
 }
 
 LOCAL: dict[str, Callable[[Session, Arguments], object]] = {
-    "acl": acl,
+    "acl": connection.acl,
     "asking": mode_of_cluster_clients,
-    "auth": auth,
-    "client": client,
+    "auth": connection.auth,
+    "client": connection.client,
     "cluster": cluster,
     "command": _command,
     "config": config,
-    "discard": discard,
-    "echo": echo,
-    "exec": exec_,
-    "hello": hello,
+    "discard": transactions.discard,
+    "echo": connection.echo,
+    "exec": transactions.exec_,
+    "hello": connection.hello,
     "info": info,
-    "multi": multi,
-    "ping": ping,
+    "multi": transactions.multi,
+    "ping": connection.ping,
     "psubscribe": psubscribe,
     "punsubscribe": punsubscribe,
-    "quit": quit_,
+    "quit": connection.quit_,
     "readonly": mode_of_cluster_clients,
     "readwrite": mode_of_cluster_clients,
-    "reset": reset,
+    "reset": connection.reset,
     "role": role,
-    "select": select,
+    "select": connection.select,
     "subscribe": subscribe,
     "time": time_,
     "unsubscribe": unsubscribe,
-    "unwatch": unwatch,
+    "unwatch": transactions.unwatch,
     "wait": wait,
-    "watch": watch,
+    "watch": transactions.watch,
 }
 """The function of each command of `Kind.LOCAL`. It returns the result."""

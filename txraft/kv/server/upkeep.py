@@ -31,12 +31,10 @@ class Upkeep(Service):
         host.add_check(self.reasons)
 
     def startService(self) -> None:
-        """Begin the work."""
         super().startService()
         self._call = self._clock.callLater(0, self._work)
 
     def stopService(self) -> None:
-        """End the work."""
         super().stopService()
         if self._call is not None and self._call.active():
             self._call.cancel()
