@@ -82,6 +82,10 @@ class _Outgoing:
     offset: int = -1
     is_over: bool = False
 
+    def status(self, now: float) -> TransferStatus:
+        offset = self.transfer.offset if self.transfer is not None else 0
+        return TransferStatus.of(self.server_id, "to", self.snapshot, offset, now - self.began)
+
 
 @attrs.define(eq=False)
 class SnapshotSender:
@@ -230,17 +234,7 @@ class SnapshotSender:
 
     def status(self) -> list[TransferStatus]:
         """Return how far each transfer has come, by server id."""
-        return [self._status(outgoing) for _, outgoing in sorted(self._outgoing.items())]
-
-    def _status(self, outgoing: _Outgoing) -> TransferStatus:
-        transfer: Any = outgoing.transfer
-        return TransferStatus.of(
-            outgoing.server_id,
-            "to",
-            outgoing.snapshot,
-            transfer.offset if transfer is not None else 0,
-            self._clock.seconds() - outgoing.began,
-        )
+        return [outgoing.status(self._clock.seconds()) for _, outgoing in sorted(self._outgoing.items())]
 
 
 # -- receiving
@@ -332,13 +326,11 @@ class SnapshotReceiver:
         self._incoming = Incoming(self, sender, offer, partial, self._clock.seconds())
         return self._incoming
 
-    @inlineCallbacks
-    def completed(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, Snapshot]:
+    def completed(self, snapshot: Snapshot) -> Deferred[Snapshot]:
         """Make a snapshot that is durable here the state, unless this server has passed it meanwhile."""
         self.received_count += 1
         self._said_at = -SAID_AGAIN_S
-        yield self._become(snapshot)
-        return snapshot
+        return self._become(snapshot).addCallback(lambda _: snapshot)
 
     def _become(self, snapshot: Snapshot) -> Deferred[None]:
         """Restore the state from a snapshot after all earlier ones, unless one of them was as new."""

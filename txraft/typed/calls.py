@@ -48,7 +48,8 @@ MAX_RESULT_DEPTH = 400
 _DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
 _DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
 _WRAPPER = Codec(tuple[str, bytes])
-_TAG = Codec(msgspec.defstruct("Call", [("tag", str)], array_like=True))
+TAG = Codec(msgspec.defstruct("Call", [("tag", str)], array_like=True))
+"""Decodes only the beginning of a call."""
 
 
 def is_command(method: Method) -> bool:
@@ -108,7 +109,7 @@ def unwrap(data: bytes) -> bytes:
 
 def name_of_call(call: bytes) -> str:
     """Return the name of the method that an encoded call is for."""
-    return str(_TAG.decode(call).tag.partition("/")[0])
+    return str(TAG.decode(call).tag.partition("/")[0])
 
 
 def require_flat(call: bytes) -> None:

@@ -28,6 +28,7 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.typed.calls import (
+    TAG,
     Signature,
     call_type,
     encode_call,
@@ -70,17 +71,10 @@ PROPOSAL_RETRY_MS = 1000
 MAX_PROPOSAL_BYTES = 64 << 10
 
 
-class _Tag(msgspec.Struct, array_like=True):
-    """The beginning of a call."""
-
-    tag: str
-
-
 class _NoCall(msgspec.Struct, array_like=True, tag=""):
     """Stands for the calls of a machine that has none."""
 
 
-_tags = Codec(_Tag)
 _heads = Codec(tuple[int, int, int, InForce | None])
 
 
@@ -202,7 +196,7 @@ class TypedStateMachine:
     def _refuse(self, data: bytes, error: Exception, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
         try:
-            tag = (_tags.decode_exactly(data) if is_unwrapped else _tags.decode(data)).tag
+            tag = (TAG.decode_exactly(data) if is_unwrapped else TAG.decode(data)).tag
         except (ValueError, RecursionError):
             tag = ""
         if "/" not in tag or tag in self._tags:
