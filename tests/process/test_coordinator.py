@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import os
@@ -18,7 +19,7 @@ import pytest
 
 from tests.support.observed import CALM, make_servers, start_healthy
 from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports, run, started, wait_until
-from txraft.client import connect
+from txraft.client import AsyncClient, connect
 from txraft.parts import Coordinator
 
 pytestmark = pytest.mark.process
@@ -32,9 +33,9 @@ while :; do sleep 0.1; done
 """A command that survives SIGTERM, with a child in another session that does so, too."""
 
 WORKER = """
-import logging, os, sys, time
+import contextlib, logging, os, sys, time
 from datetime import timedelta
-from txraft.client import connect
+from txraft.client import AsyncClient, connect
 from txraft.parts import Coordinator
 
 doubts = []
@@ -45,7 +46,11 @@ with connect(Coordinator, sys.argv[1]) as cluster:
         doubts.clear()
         with job:
             os.write(1, f"began {job.payload}\\n".encode())
-            time.sleep(float(sys.argv[2]))
+            with contextlib.suppress(FileNotFoundError):
+                # The test leaves this file for the first worker that begins the job.
+                os.rename(f"fault{job.payload}", f"used{job.payload}")
+                os.kill(os.getpid(), int(open(f"used{job.payload}").read()))
+            time.sleep(0.03)
         os.write(1, f"{'refused' if doubts else 'finished'} {job.payload}\\n".encode())
 """
 
@@ -209,35 +214,35 @@ def test_no_job_is_lost_or_finished_twice_while_leaders_and_workers_fail(tmp_pat
     cluster = stack.enter_context(connect(Coordinator, addresses, timeout=DEADLINE_S))
 
     def start_worker():
-        return stack.enter_context(started([sys.executable, "-c", WORKER, addresses, "0.05"], tmp_path))
+        return stack.enter_context(started([sys.executable, "-c", WORKER, addresses], tmp_path))
 
     def lines(word):
         found = map(str.split, (tmp_path / "output").read_text().splitlines())
         return [int(line[1]) for line in found if line[0] == word]
 
+    async def put(payloads):
+        async with AsyncClient(Coordinator, addresses, timeout=DEADLINE_S) as client:
+            await asyncio.gather(*(client.call(Coordinator.jobs.put, each) for each in payloads))
+
     workers, size = [start_worker() for _ in range(4)], count // rounds
-    for number in range(rounds):
+    for first in range(0, count, size):
         start_healthy(servers, stack)
-        for payload in range(number * size, (number + 1) * size):
-            cluster.jobs.put(payload)
-        # The faults should meet running jobs.
-        wait_until(lambda: max(lines("began"), default=0) > number * size + 10, "the workers are busy")  # noqa: B023
-        paused = workers[(number + 1) % 4]
-        paused.send_signal(signal.SIGSTOP)
-        workers[number % 4].kill()
-        workers[number % 4] = start_worker()
-        harm_leader(servers, stack, pauses=number % 2 == 1)
-        wait_until(lambda: cluster.jobs.totals().finished >= (number + 1) * size, "the others do all jobs")  # noqa: B023
-        paused.send_signal(signal.SIGCONT)
-    cluster.jobs.put(count)
-    wait_until(lambda: count in lines("finished"), "the last job")
+        workers = [each if each.poll() is None else start_worker() for each in workers]
+        (tmp_path / f"fault{first + 5}").write_text(f"{signal.SIGSTOP:d}")
+        (tmp_path / f"fault{first + 10}").write_text(f"{signal.SIGKILL:d}")
+        asyncio.run(put(range(first, first + size)))
+        wait_until(lambda: first + 10 in lines("began"), "the workers are busy")  # noqa: B023
+        harm_leader(servers, stack, pauses=first // size % 2 == 1)
+        wait_until(lambda: cluster.jobs.totals().finished >= first + size, "two workers do all jobs")  # noqa: B023
+        for worker in workers:
+            worker.send_signal(signal.SIGCONT)
+        wait_until(lambda: first + 5 in lines("refused"), "the paused worker comes too late")  # noqa: B023
     totals = cluster.jobs.totals()
-    assert (totals.put, totals.finished, totals.failed) == (count + 1, count + 1, 0)
-    assert {*lines("began")} == {*range(count + 1)}
+    assert (totals.put, totals.finished, totals.failed) == (count, count, 0)
+    assert {*lines("began")} == {*range(count)}
     assert max(collections.Counter(lines("finished")).values()) == 1
     assert "Traceback" not in (tmp_path / "output").read_text()
     if rounds > 1:
-        assert lines("refused"), "no paused worker came back with a job that another one had done"
         assert start_healthy(servers, stack)[0].raftctl("check").returncode == 0
 
 
