@@ -222,20 +222,17 @@ class WriteAheadLog:
         Prepare a part of the next segment. Call this after each `append`, when no write is waiting.
 
         It writes twice as many bytes as the last record had. So the next segment is ready when this one is half full.
+        After a large record, it reserves the whole rest instead.
 
         :raises NoSpace: the disk is full. The current segment can still be written.
         """
-        spare = self._spare
-        if spare is not None and spare.synced >= self._segment_bytes:
-            return
-        if (
-            spare is not None
-            and spare.is_new
-            and self._last_extent >= _LARGE_BYTES
-            and spare.filled < self._segment_bytes
-        ):
-            self._files.allocate(spare.handle, spare.filled, self._segment_bytes - spare.filled)
-            spare.filled = self._segment_bytes
+        if (spare := self._spare) is not None:
+            if spare.synced >= self._segment_bytes:
+                return
+            # An old segment has records, which `allocate` would leave there.
+            if self._last_extent >= _LARGE_BYTES and spare.is_new and spare.filled < self._segment_bytes:
+                self._files.allocate(spare.handle, spare.filled, self._segment_bytes - spare.filled)
+                spare.filled = self._segment_bytes
         self._fill_spare(self._segment_bytes, max(_MIN_FILL_BYTES, 2 * self._last_extent))
 
     def complete_next(self) -> bool:
