@@ -26,7 +26,7 @@ from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import TestCase
 
-from txraft.net.tcp import tune, why_not_connected, write_now
+from txraft.net.tcp import allow_long_reads, why_not_connected, write_now
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ class WriteNow(TestCase):
 
 @pytest.mark.process
 class Reading(TestCase):
-    """A tuned connection reads like Twisted's, but more at a time while much arrives."""
+    """With `allow_long_reads`, a connection reads like Twisted's, but more at a time while much arrives."""
 
     def setUp(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as port:
@@ -119,14 +119,23 @@ class Reading(TestCase):
         self.addCleanup(self.theirs.close)
         self.addCleanup(ours.close)
         self.transport = Server(ours, Protocol(), address, None, 1, MemoryReactor())
-        tune(self.transport)
+        allow_long_reads(self.transport, lambda data: b"dear" not in data)
 
-    def test_reads_grow_after_a_full_one_and_shrink_after_a_short_one(self) -> None:
-        arrived, asked = iter([100, 1 << 20, 1 << 20, 70_000, 100, 100]), []
-        self.transport.socket = SimpleNamespace(recv=lambda size: asked.append(size) or bytes(min(size, next(arrived))))
-        for _ in range(6):
-            self.assertIsNone(self.transport.doRead())
-        self.assertEqual([size >> 10 for size in asked], [64, 64, 256, 256, 256, 64])
+    def test_reads_grow_after_a_full_one_unless_the_data_is_dear(self) -> None:
+        stream, reads = bytearray(), []
+
+        def recv(size: int, flags: int = 0) -> bytes:
+            data = bytes(stream[:size])
+            del stream[: 0 if flags == socket.MSG_PEEK else size]
+            return data
+
+        self.transport.socket = SimpleNamespace(recv=recv)
+        self.transport.protocol.dataReceived = lambda data: reads.append(len(data) >> 10)
+        for data in (bytes(330 << 10), bytes(200 << 10) + b"dear"):
+            stream += data
+            while stream:
+                self.assertIsNone(self.transport.doRead())
+        self.assertEqual(reads, [64, 256, 10, 64, 64, 64, 8])
 
     def test_silence_and_the_end_are_reported_as_twisted_does(self) -> None:
         self.assertIsNone(self.transport.doRead())

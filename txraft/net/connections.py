@@ -17,7 +17,7 @@ from txraft.errors import ProtocolError
 from txraft.formats.codec import Hello, decode_hello
 from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
-from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, tune, why_lost, why_not_connected
+from txraft.net.tcp import TLS_HANDSHAKE, allow_long_reads, certificate_of, tune, why_lost, why_not_connected
 
 CONNECT_S = 5.0
 """Timeout of one attempt to connect, including name resolution."""
@@ -109,6 +109,7 @@ class Link(Protocol):
         """Complete the handshake. From now on, frames may have up to `max_frame_bytes`."""
         self._cancel_timeout()
         self._splitter.max_frame_bytes = max_frame_bytes
+        allow_long_reads(self.transport)
         self._up_since = self.reactor.seconds()
         self.hello, self.is_up = hello, not self._reason
 

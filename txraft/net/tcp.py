@@ -32,7 +32,7 @@ MIN_WAIT_S = 0.001
 
 READ_BYTES = 1 << 16
 LONG_READ_BYTES = 1 << 18
-"""A connection reads this much at a time if its last read had at least `READ_BYTES`."""
+"""With `allow_long_reads`, a connection reads this much if its last read had at least Twisted's `READ_BYTES`."""
 
 TLS_HANDSHAKE = b"\x16"
 """The first byte of a connection with TLS. No protocol of txraft begins with it."""
@@ -51,7 +51,7 @@ _TLS_ERRORS = (
 
 def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
     """
-    Send small messages at once, read large ones in few turns, and detect a dead peer. This changes only TCP transports.
+    Send small messages at once, and detect a dead peer. Other transports than TCP stay unchanged.
 
     :param silence_s: close the connection if the peer's system has answered nothing for about so many seconds. The
         system's own limits are 15 minutes while data is being sent, and 2 hours while nothing is.
@@ -74,23 +74,27 @@ def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
     for name, value in options.items():
         if handle is not None and hasattr(socket, name):
             handle.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-    # An aborted connection has a `doRead` of its own already.
-    if handle is not None and isinstance(transport, Connection) and "doRead" not in vars(transport):
-        vars(transport)["doRead"] = _reader(transport)
 
 
-def _reader(connection: Any) -> Callable[[], Exception | None]:
+def allow_long_reads(transport: Any, is_cheap: Callable[[bytes], bool] | None = None) -> None:
     """
-    Return a function like Twisted's `doRead`, which reads more at a time while much arrives.
+    Read up to `LONG_READ_BYTES` at a time while much arrives.
 
     Each read takes a turn of the reactor, and so ends a batch. A larger `bufferSize` would also delay back-pressure,
-    and each short message would pay for allocating it.
+    and each short message would pay for allocating it. So this replaces Twisted's `doRead`.
+
+    :param is_cheap: sees the data before a long read. If it returns False, the read is short. It couldn't judge
+        encrypted data, so all reads of a connection with TLS stay short then.
     """
+    connection: Any = _below_tls(transport) if is_cheap is None else transport
     size = READ_BYTES
 
     def read() -> Exception | None:
         nonlocal size
         try:
+            if size > READ_BYTES and is_cheap is not None:
+                ahead = connection.socket.recv(size, socket.MSG_PEEK)
+                size = len(ahead) if ahead and is_cheap(ahead) else READ_BYTES
             data = connection.socket.recv(size)
         except BlockingIOError:
             return None
@@ -102,7 +106,9 @@ def _reader(connection: Any) -> Callable[[], Exception | None]:
         connection.protocol.dataReceived(data)
         return None
 
-    return read
+    # An aborted connection has a `doRead` of its own already.
+    if isinstance(connection, Connection) and _tcp_socket(connection) is not None:
+        vars(connection).setdefault("doRead", read)
 
 
 def _tcp_socket(transport: Any) -> socket.socket | None:

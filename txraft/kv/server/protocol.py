@@ -29,9 +29,13 @@ from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter
 from txraft.kv.server.pipeline import Pipeline
 from txraft.kv.server.requests import arguments_of, is_plain, take
 from txraft.kv.store.commands import Kind
+from txraft.net.tcp import allow_long_reads
 
 LARGE_READ = 4096
 """Data of this size from one client may have to wait for the next turn of the reactor."""
+
+MAX_LINES = 4096
+"""Long reads are for large values. One with more lines would take long, and exceed the limits of pending requests."""
 
 
 @implementer(IHalfCloseableProtocol)
@@ -59,6 +63,7 @@ class KeyValueProtocol(Connection):
     def connectionMade(self) -> None:
         self._context.sessions[self._session.id] = self._session
         self._context.subscribers[self._session.id] = self
+        allow_long_reads(self.transport, lambda data: data.count(b"\n") <= MAX_LINES)
         super().connectionMade()
 
     def refuse(self) -> None:
