@@ -423,6 +423,21 @@ def test_a_payload_of_the_wrong_type_fails_its_job_and_not_the_worker(shop: Shop
     assert counts(shop, name) == (1, 0, 1)
 
 
+def test_payloads_may_be_larger_than_the_result_of_a_command(shop: Shop, name: str) -> None:
+    payloads, seen = [each * 100_000 for each in "ab"], []
+    for payload in payloads:
+        shop.mails.put(payload, queue=name)
+    worker = shop.mails.work(name)
+    (limit := threading.Timer(DEADLINE_S, worker.stop)).start()
+    for job in worker:
+        with job:
+            seen.append((job.payload, job.attempt))
+        if len(seen) == 2:
+            break
+    limit.cancel()
+    assert (seen, counts(shop, name)) == ([(each, 1) for each in payloads], (0, 0, 0))
+
+
 def test_a_late_finish_is_logged_and_the_loop_goes_on(shop: Shop, name: str, caplog) -> None:
     shop.mails.put("a", queue=name, backoff=timedelta())
     for job in shop.mails.work(name):

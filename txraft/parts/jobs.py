@@ -278,8 +278,7 @@ class Jobs(Machine, Generic[T]):
         """
         _require_valid_claim(worker, lease, queue)
         if worker in self._workers:
-            job_id = self._workers[worker]
-            self._extend(job_id, lease)
+            self._extend(self._workers[worker], lease)
         else:
             found = self._queue(queue)
             if worker in found.idle:
@@ -287,7 +286,14 @@ class Jobs(Machine, Generic[T]):
             if not found.waiting or found.waiting[0][0] > self.elapsed:
                 found.idle = [worker, *found.idle[: MAX_IDLE - 1]]
                 return None
-            job_id = self._start(queue, worker, lease)
+            self._start(queue, worker, lease)
+        return self.job_of(worker)
+
+    @query
+    def job_of(self, worker: str) -> Claimed[T] | None:
+        """Return the job that a worker runs. Ask this if `claim` raises `AnswerNotKept`, as for a large payload."""
+        if (job_id := self._workers.get(worker)) is None:
+            return None
         job = self._jobs[job_id]
         return Claimed(job_id, self._runs[job_id].token, job.payload, job.attempt)
 
@@ -487,8 +493,8 @@ class Jobs(Machine, Generic[T]):
         heapq.heappush(queue.waiting, (job.due, job_id))
         self._tidy(job.queue)
 
-    def _start(self, name: str, worker: str, lease: timedelta) -> int:
-        """Let the first job of a queue run, and return its id."""
+    def _start(self, name: str, worker: str, lease: timedelta) -> None:
+        """Let the first job of a queue run."""
         queue = self._queues[name]
         _, job_id = heapq.heappop(queue.waiting)
         queue.running += 1
@@ -498,7 +504,6 @@ class Jobs(Machine, Generic[T]):
         self._workers[worker] = job_id
         timers.add(self._ends, (run.end, job_id))
         self._tidy(name)
-        return job_id
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 
 from txraft.client import Remote
-from txraft.errors import Unavailable
+from txraft.errors import AnswerNotKept, Unavailable
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR
 from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Lease, clock, log
@@ -226,21 +226,28 @@ class _Loop(Generic[T]):
 
     async def _claim(self, done: Job[T] | None) -> tuple[bool, Job[T] | None]:
         """Finish a job if there is one, and claim another. Return whether the finish counted, and the new job."""
-        jobs, asked, arguments = self._jobs, clock(), (self._name, self._duration, self._queue)
+        asked = clock()
         self.may_have_job, self._is_idle = True, False
         try:
-            if done is None:
-                counted, claimed = True, await self.remote.call(jobs.claim, *arguments)
-            else:
-                counted, claimed = await self.remote.call(jobs.finish_and_claim, done.id, done.token, *arguments)
+            counted, claimed = await self._send_claim(done)
         except TypeError as error:
             # Nothing checks the type of a payload that the owner's command puts.
             log.error("a worker can't read the payload of a job: %s", error)
-            await self.remote.call(jobs.leave, self._name, self._queue, _text_of(error))
+            await self.remote.call(self._jobs.leave, self._name, self._queue, _text_of(error))
             return True, None
         self._outage.end()
         self.may_have_job, self._is_idle = claimed is not None, claimed is None
         return counted, None if claimed is None else Job(self, claimed, Lease(self._duration, asked))
+
+    async def _send_claim(self, done: Job[T] | None) -> tuple[bool, Claimed[T] | None]:
+        jobs, arguments = self._jobs, (self._name, self._duration, self._queue)
+        try:
+            if done is None:
+                return True, await self.remote.call(jobs.claim, *arguments)
+            return await self.remote.call(jobs.finish_and_claim, done.id, done.token, *arguments)
+        except AnswerNotKept:
+            # The payload is too large for the result of a command, but not for that of a query.
+            return True, await self.remote.call(jobs.job_of, self._name)
 
     # -- ending a job
 
