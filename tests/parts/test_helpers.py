@@ -237,6 +237,26 @@ def test_a_holder_is_called_back_while_the_cluster_is_down(server: Server, shop:
         assert lost.wait(DEADLINE_S)
 
 
+@pytest.mark.parametrize("hangs", [True, False])
+def test_a_holder_is_called_back_if_its_renewal_hangs_or_raises(
+    shop: Shop, name: str, monkeypatch, hangs: bool
+) -> None:
+    def broken(*_: object) -> None:
+        if hangs:
+            is_over.wait()
+        raise OSError("too many open files")
+
+    lost, is_over = threading.Event(), threading.Event()
+    why = "in time$" if hangs else r"in time \(too many open files"
+    try:
+        hold = shop.locks.hold(name, lease=SHORT, on_lost=lost.set)
+        with pytest.raises(LockLost, match=why), hold, monkeypatch.context() as patch:
+            patch.setattr(leases, "with_twin", broken)
+            assert lost.wait(DEADLINE_S)
+    finally:
+        is_over.set()
+
+
 def test_a_lost_lock_cancels_its_body_in_asyncio(server: Server, shop: Shop, name: str) -> None:
     async def main() -> None:
         async with AsyncClient(Shop, server.address) as client:

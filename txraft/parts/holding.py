@@ -8,6 +8,7 @@ import secrets
 import threading
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Self
 
@@ -160,8 +161,10 @@ class Hold:
     def _keep(self) -> None:
         """Renew the lease until the body ends. Tell the body if that fails. This runs in a thread."""
         lease = self._lease
+        renew = partial(lease.renew, self._remote, TRUSTED, self._locks.renew, self._name, self.token, self._duration)
         while not self._is_over.wait(max(lease.until(RENEWED), min(RETRY_S, lease.seconds / 20))) and self.is_held:
-            lease.renew(self._remote, TRUSTED, self._locks.renew, self._name, self.token, self._duration)
+            # Not in this thread, which must be on time: no timeout ends the look-up of a server's name.
+            leases.start_thread(f"lock {self._name}, renewal", renew).join(lease.until(TRUSTED))
             if not self.is_held:
                 break
         if self._is_over.is_set():
@@ -190,4 +193,6 @@ class Hold:
         if not self._is_lost:
             return LockLost(f"the lock {self._name!r} isn't held outside of `with`")
         why = "the cluster has ended its lease" if self._lease.is_refused else "its lease wasn't renewed in time"
+        if self._lease.problem is not None:
+            why += f" ({self._lease.problem})"
         return LockLost(f"the lock {self._name!r} was lost, and another program may have held it: {why}")

@@ -63,12 +63,14 @@ class Lease:
 
     :ivar asked: when the holder sent its last request that succeeded. The lease began at the servers after that.
     :ivar is_refused: whether the servers have said that it has ended.
+    :ivar problem: why the last attempt to renew it got no answer.
     """
 
     def __init__(self, duration: timedelta, asked: float) -> None:
         self.seconds = duration.total_seconds()
         self.asked = asked
         self.is_refused = False
+        self.problem: Exception | None = None
 
     def until(self, share: float) -> float:
         """Return the seconds until this share of the lease has passed. They are 0 or less after that."""
@@ -87,8 +89,10 @@ class Lease:
                 self.asked = asked
             else:
                 self.is_refused = True
-        except Refusal:
-            pass  # The caller sees that the lease is as old as before.
+            self.problem = None
+        except Exception as error:
+            # Not only refusals: a new connection reads the certificate's files, for example.
+            self.problem = error
         finally:
             if has_turn:
                 _renewals.release()
@@ -129,9 +133,11 @@ def with_twin(remote: Remote, work: Callable[[Remote], Coroutine[Any, Any, R]]) 
         return twin.run(work(twin))
 
 
-def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) -> None:
+def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) -> threading.Thread:
     """Do something in a new thread. Only a daemon doesn't delay the end of the program."""
-    threading.Thread(target=work, name=f"txraft {name}", daemon=is_daemon).start()
+    thread = threading.Thread(target=work, name=f"txraft {name}", daemon=is_daemon)
+    thread.start()
+    return thread
 
 
 def require_may_block(remote: Remote, keyword: str) -> None:
