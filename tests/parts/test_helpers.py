@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import pathlib
 import threading
 import time
@@ -517,6 +518,26 @@ def test_a_schedule_gets_its_slots_from_the_leader(shop: Shop) -> None:
 
 
 # -- mistakes
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_child_neither_has_nor_ends_the_lock_and_the_job_of_its_parent(shop: Shop, name: str) -> None:
+    shop.mails.put("a", queue=name)
+    loop = iter(shop.mails.work(name))
+    with next(loop) as job, shop.locks.hold(name, owner="parent") as lock:
+        if not (child := os.fork()):
+            try:
+                assert not (lock.is_held or job.is_held)
+                with pytest.raises(LockLost, match="has forked this one"):
+                    lock.__exit__(None, None, None)
+                job.__exit__(SystemExit, SystemExit(), None)
+                with pytest.raises(RuntimeError, match="has forked this one"):
+                    next(loop)
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert (os.waitpid(child, 0)[1], shop.locks.owner(name), counts(shop, name)) == (0, "parent", (0, 1, 0))
+    loop.close()
 
 
 def test_the_wrong_keyword_for_a_client_is_named(server: Server, shop: Shop, name: str) -> None:

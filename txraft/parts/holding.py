@@ -87,7 +87,8 @@ class Hold:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         was_held = self._end()
-        leases.with_twin(self._remote, self._release)
+        if not self._lease.is_inherited:
+            leases.with_twin(self._remote, self._release)
         if kind is None and not was_held:
             raise self._loss()
 
@@ -190,6 +191,8 @@ class Hold:
         await leases.say_goodbye(remote, self._locks.release, self._name, self._claim)
 
     def _loss(self) -> LockLost:
+        if self._lease.is_inherited:
+            return LockLost(f"the lock {self._name!r} belongs to the process that has forked this one")
         if not self._is_lost:
             return LockLost(f"the lock {self._name!r} isn't held outside of `with`")
         why = "the cluster has ended its lease" if self._lease.is_refused else "its lease wasn't renewed in time"

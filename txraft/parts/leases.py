@@ -71,10 +71,16 @@ class Lease:
         self.asked = asked
         self.is_refused = False
         self.problem: Exception | None = None
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is the copy in a forked child. The lease stays the parent's, which may end it at any time."""
+        return self._pid != os.getpid()
 
     def until(self, share: float) -> float:
         """Return the seconds until this share of the lease has passed. They are 0 or less after that."""
-        return 0.0 if self.is_refused else self.asked + share * self.seconds - clock()
+        return 0.0 if self.is_refused or self.is_inherited else self.asked + share * self.seconds - clock()
 
     def renew(self, remote: Remote, end: float | None, command: Callable[..., bool], *arguments: object) -> None:
         """

@@ -164,10 +164,16 @@ class _Loop(Generic[T]):
         leases.start_thread("worker", self._keep)
         worker._loops.append(self)
 
+    @property
+    def _is_inherited(self) -> bool:
+        return self._job is not None and self._job._lease.is_inherited
+
     # -- getting a job
 
     async def next(self) -> Job[T] | None:
         """Wait for a job. Return None if the worker was stopped."""
+        if self._is_inherited:
+            raise RuntimeError("this loop belongs to the process that has forked this one; begin a loop after the fork")
         if self._job is not None and self._job._state != "over":
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
@@ -253,6 +259,8 @@ class _Loop(Generic[T]):
 
     async def end(self, job: Job[T], error: BaseException | None) -> bool:
         """Tell the servers how the body of `with job` has ended. Return whether to suppress the error."""
+        if self._is_inherited:
+            return False
         try:
             if error is None:
                 await self._finish(job)
@@ -308,8 +316,8 @@ class _Loop(Generic[T]):
             self._job._state = "over"
 
         async def leave(remote: Remote) -> None:
-            # Another thread or task may still work on the job.
-            if not is_running:
+            # Another thread or task, or the parent process, may still work on the job.
+            if not (is_running or self._is_inherited):
                 await leases.say_goodbye(remote, self._jobs.leave, self._name, self._queue)
 
         return leave
