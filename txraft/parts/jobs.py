@@ -533,8 +533,8 @@ class Jobs(Machine, Generic[T]):
         self._failed += 1
         failures = self._queues[job.queue].failed
         failures[job_id] = error, self.now
-        while len(failures) > self.max_failed:
-            self.drop(next(iter(failures)))
+        for oldest in [*islice(failures, max(0, len(failures) - self.max_failed))]:
+            self.drop(oldest)
 
     def _tidy(self, name: str) -> None:
         """Set a queue's timer after a change. Forget the queue if it is empty."""
