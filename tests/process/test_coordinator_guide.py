@@ -32,6 +32,7 @@ pytestmark = pytest.mark.process
 SCRIPT = "<img src=x onerror=document.title='hit'>`code`"
 
 
+@pytest.mark.long
 def test_the_guide(tmp_path, stack):
     shell, port = make_shell(tmp_path), free_base_port()
     line = f"{command('raftctl dev --machine coordinator')} --base-port {port} --nodes 1"
