@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import shlex
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -230,8 +231,11 @@ def test_the_command_gets_all_words_after_the_first_dashes():
         ("lock -- make", "required: NAME"),
         ("lock a b -- make", "before `--`: b"),
         ("lock a --once-per hourly -- make", "write it like 30s"),
-        ("lock a --lease 0 -- make", "use 1s to 366d"),
-        ("lock a --wait 1 --no-wait -- make", "not allowed with"),
+        ("lock a --once-per 1 -- make", "'1' is not a time with a unit"),
+        ("lock a --once-per 1h30 -- make", "'1h30' is not a time with a unit"),
+        ("lock '' -- make", "NAME of the lock is empty"),
+        ("lock a --lease 0s -- make", "use 1s to 366d"),
+        ("lock a --wait 1s --no-wait -- make", "not allowed with"),
         ("jobs retry", "either ids or --all"),
         ("jobs drop 1 --all", "either ids or --all"),
         ("jobs drop 1 --queue a", "--queue has no meaning"),
@@ -240,7 +244,7 @@ def test_the_command_gets_all_words_after_the_first_dashes():
 )
 def test_a_wrong_command_line_says_what_to_write(line, said, capsys):
     with pytest.raises(SystemExit, match="2"):
-        raise SystemExit(raftctl.main(line.split()))
+        raise SystemExit(raftctl.main(shlex.split(line)))
     assert said in capsys.readouterr().err
 
 

@@ -135,7 +135,7 @@ def test_a_signal_reaches_the_command_and_nothing_of_it_outlives_the_lock(server
     script = "sleep 600 & echo $! > child; wait"
     raftctl = stack.enter_context(started(lock(server, "signal", "--", "sh", "-c", script), tmp_path))
     child = pid_in(tmp_path / "child")
-    for words, said in ((["--no-wait"], ""), (["--wait", "0.2"], "gave up after 0.2 s")):
+    for words, said in ((["--no-wait"], ""), (["--wait", "0.2s"], "gave up after 0.2 s")):
         done = run(lock(server, "signal", *words, "--", "touch", "ran"), tmp_path)
         assert (done.returncode, said in done.stderr, bool(done.stderr)) == (123, True, bool(said))
     waiter = stack.enter_context(started(lock(server, "signal", "--", "touch", "ran"), tmp_path))

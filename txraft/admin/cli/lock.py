@@ -41,8 +41,8 @@ ATTEMPT_S = 3.0
 PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 _SILENT = "raftctl was paused, or no server answered"
-_UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "": 1}
-_DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d|$)"
+_UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d)"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -96,6 +96,8 @@ def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argpar
         options.refuse(f"the command must follow `--`, as in: raftctl lock NAME -- {shlex.join(unknown) or 'COMMAND'}")
     if unknown:
         options.refuse(f"unrecognized arguments before `--`: {shlex.join(unknown)}")
+    if not options.name:
+        options.refuse("the NAME of the lock is empty")
     return options
 
 
@@ -104,7 +106,7 @@ def _duration(least_s: float) -> Callable[[str], float]:
 
     def seconds(text: str) -> float:
         if len(text) > 30 or not re.fullmatch(f"({_DURATION})+", text):
-            raise argparse.ArgumentTypeError(f"{text!r} is not a duration; write it like 30s, 5m, 1h30m or 1d")
+            raise argparse.ArgumentTypeError(f"{text!r} is not a time with a unit; write it like 30s, 5m, 1h30m or 1d")
         value = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION, text))
         if not least_s <= value <= 366 * _UNITS_S["d"]:
             raise argparse.ArgumentTypeError(f"{text!r} is out of range; use {least_s}s to 366d")
