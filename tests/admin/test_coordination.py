@@ -15,7 +15,7 @@ from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
 from txraft import Machine
 from txraft.admin import coordination
-from txraft.admin.cli import connection, raftctl
+from txraft.admin.cli import connection, lock, raftctl
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Asker, ErrorResponse
 from txraft.admin.problems import Unreachable
@@ -181,6 +181,17 @@ def test_a_holder_goes_on_with_members_that_it_was_not_told_about():
     renewal = {"name": "a", "token": 1, "lease_ms": 1000}
     assert site.servers.result(client.lock("renew", renewal, 3, 0))["is_held"]
     assert isinstance(site.servers.result(site.client().lock("renew", renewal, 3, 60), 0.1), Unreachable)
+
+
+def test_without_a_majority_a_holder_is_told_so_and_not_that_its_first_server_is_down():
+    site = Site()
+    client = site.client()
+    site.servers.result(client.lock("acquire", TAKE, 3, 0))
+    for node in (site.node, site.leader):
+        site.cluster.crash(node.settings.server_id)
+    out = io.StringIO()
+    lock._LockScreen(out, out).failed(site.servers.result(client.lock("acquire", TAKE, 3, 0)))
+    assert out.getvalue().endswith(": timeout; the cluster may have no majority, see `raftctl health`.\n")
 
 
 def test_a_holder_takes_no_answer_from_another_cluster():

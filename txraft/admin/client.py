@@ -336,7 +336,8 @@ class AdminClient:
             passing = [each for each in failures if problem_in(each).code in _PASSING or str(each).endswith(TIMED_OUT)]
             # Before the first answer, the addresses or the token are probably wrong.
             if clock.seconds() >= give_up_at or not (passing or self._cluster):
-                raise min(failures, key=lambda each: not isinstance(each, ErrorResponse))
+                # A server that runs tells more than one that is down.
+                raise min(failures, key=lambda each: (not isinstance(each, ErrorResponse), each not in passing))
             await deferLater(clock, PAUSE_S)
 
     # -- snapshots and backups

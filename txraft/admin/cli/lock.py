@@ -24,7 +24,7 @@ from twisted.internet.threads import deferToThread
 from txraft.admin.cli import connection
 from txraft.admin.cli.screen import Screen
 from txraft.admin.cli.watchdog import Outcome, Watchdog, now
-from txraft.admin.client import PAUSE_S, AdminClient, Answer
+from txraft.admin.client import PAUSE_S, TIMED_OUT, AdminClient, Answer
 from txraft.admin.problems import NoAnswer
 from txraft.config.sources import TOKEN_VARIABLE
 from txraft.errors import TxraftError
@@ -123,7 +123,12 @@ class _LockScreen(Screen):
 
     def failed(self, error: TxraftError) -> None:
         # That advice is about a change of the members.
-        self.say(f"{error}.") if isinstance(error, NoAnswer) else super().failed(error)
+        self.say(f"{_reason(error)}.") if isinstance(error, NoAnswer) else super().failed(error)
+
+
+def _reason(error: TxraftError) -> str:
+    hint = "; the cluster may have no majority, see `raftctl health`"
+    return f"{error}{hint if str(error).endswith(TIMED_OUT) else ''}"
 
 
 def run(options: argparse.Namespace) -> int:
@@ -278,7 +283,7 @@ class _LockedRun:
             try:
                 answer = await self._ask("renew", 0, token=token, lease_ms=_ms(self._lease_s))
             except TxraftError as error:
-                self._why_lost = str(error)
+                self._why_lost = _reason(error)
                 await deferLater(self._reactor, PAUSE_S)
                 continue
             if not answer["is_held"]:
@@ -296,7 +301,7 @@ class _LockedRun:
         try:
             await self._ask("release", min(self._options.timeout, self._lease_s), claim=self._claim)
         except TxraftError as error:
-            self._screen.say(f"the lock {self._name!r} may stay taken for {self._lease_s:g} s: {error}")
+            self._screen.say(f"the lock {self._name!r} may stay taken for {self._lease_s:g} s: {_reason(error)}")
 
     def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:
         options = self._options
