@@ -100,6 +100,13 @@ def test_the_command_gets_input_files_and_token_and_raftctl_adds_nothing(server,
         assert cluster.locks.owner("plain") is None
 
 
+@pytest.mark.parametrize("given", [[], pytest.param(["LC_CTYPE=C", "LINES=a\r\nb"], marks=pytest.mark.long)])
+def test_under_cron_the_command_gets_no_locale_from_python(server, tmp_path, given):
+    given = [*given, f"PYTHONPATH={environment()['PYTHONPATH']}"]
+    line = ["env", "-i", *given, *lock(server, "cron", "--", "/usr/bin/env", "-0", "-u", "TXRAFT_TOKEN")]
+    assert sorted(subprocess.check_output(line, timeout=DEADLINE_S).decode().split("\0")[:-1]) == sorted(given)
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)])
 def test_command_and_daemon_end_before_the_lease_of_a_killed_or_stopped_raftctl(server, tmp_path, stack, number):
     raftctl, processes = start_stubborn(server, tmp_path, stack)

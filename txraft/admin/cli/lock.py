@@ -266,8 +266,8 @@ class _LockedRun:
         return BUSY
 
     async def _run_command(self, token: int, asked_at: float) -> Outcome:
-        environment = os.environ | {TOKEN_VARIABLE: str(token)}
-        watchdog = self._watchdog = Watchdog(self._options.command, environment, *self._deadlines(asked_at))
+        variables = {TOKEN_VARIABLE: str(token)}
+        watchdog = self._watchdog = Watchdog(self._options.command, variables, *self._deadlines(asked_at))
         renewing = Deferred.fromCoroutine(self._renew(watchdog, token, asked_at))
         renewing.addErrback(lambda failure: failure.trap(CancelledError))
         try:

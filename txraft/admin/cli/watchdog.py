@@ -58,14 +58,14 @@ def now() -> float:
 class Watchdog:
     """The side of raftctl: starts a command under a watchdog. Signals that the caller blocks can't end the watchdog."""
 
-    def __init__(self, command: Sequence[str], environment: dict[str, str], term_at: float, kill_at: float) -> None:
+    def __init__(self, command: Sequence[str], variables: dict[str, str], term_at: float, kill_at: float) -> None:
         _adopt_orphans()
         self._socket, other = socket.socketpair()
         with other:
             other.set_inheritable(True)
             arguments = [sys.executable, "-P", __file__, *map(str, (other.fileno(), term_at, kill_at)), *command]
             # The command gets all files that raftctl has got, as in `3> file`.
-            self._process = subprocess.Popen(arguments, env=environment, close_fds=False)
+            self._process = subprocess.Popen(arguments, env=_environment() | variables, close_fds=False)
         self._socket.setblocking(False)
 
     def allow(self, term_at: float, kill_at: float) -> None:
@@ -110,7 +110,7 @@ class _Watch:
             return Outcome(None)
         _adopt_orphans()
         try:
-            process = subprocess.Popen(command, close_fds=False, preexec_fn=_prepare_command)
+            process = subprocess.Popen(command, env=_environment(), close_fds=False, preexec_fn=_prepare_command)
         except OSError as error:
             return Outcome(None, errno=error.errno or 0)
         os.setsid()
@@ -145,6 +145,16 @@ class _Watch:
             elif self._status is None:
                 with contextlib.suppress(PermissionError):
                     os.kill(self._pid, int(values[0]))
+
+
+def _environment() -> dict[str, str]:
+    """Return the environment without the LC_CTYPE that Python sets in the C locale, as under cron (PEP 538)."""
+    try:
+        given = psutil.Process().environ()
+    except psutil.AccessDenied:
+        return {**os.environ}
+    # psutil changes line ends in values.
+    return {name: given[name] if name == "LC_CTYPE" else value for name, value in os.environ.items() if name in given}
 
 
 def _end_descendants(kill_at: float) -> int:
