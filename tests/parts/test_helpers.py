@@ -536,8 +536,9 @@ def test_a_forked_child_neither_has_nor_ends_the_lock_and_the_job_of_its_parent(
                 os._exit(0)
             finally:
                 os._exit(1)
-        assert (os.waitpid(child, 0)[1], shop.locks.owner(name), counts(shop, name)) == (0, "parent", (0, 1, 0))
+        seen = os.waitpid(child, 0)[1], shop.locks.owner(name), counts(shop, name)
     loop.close()
+    assert seen == (0, "parent", (0, 1, 0))
 
 
 def test_the_wrong_keyword_for_a_client_is_named(server: Server, shop: Shop, name: str) -> None:
