@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging.handlers
 import os
 import pathlib
 import threading
@@ -304,7 +305,16 @@ def test_the_first_example_runs(shop: Shop) -> None:
     assert (sent, counts(shop, "")) == ([("Thank you for ordering tea", 1)], (0, 0, 0))
 
 
-def test_each_client_holds_locks_and_goes_on_after_an_exception(run: Run, shop: Shop, name: str, caplog) -> None:
+@pytest.fixture
+def records(monkeypatch) -> list[logging.LogRecord]:
+    """The log of the parts. pytest doesn't get it, since it can't pass broken Unicode between its processes."""
+    handler, logger = logging.handlers.BufferingHandler(1000), logging.getLogger("txraft.parts")
+    monkeypatch.setattr(logger, "handlers", [handler])
+    monkeypatch.setattr(logger, "propagate", False)
+    return handler.buffer
+
+
+def test_each_client_holds_locks_and_goes_on_after_an_exception(run: Run, shop: Shop, name: str, records) -> None:
     async def work(client: Any) -> None:
         worker = client.part(Shop.mails).work(name)
         async with client.part(Shop.locks).hold(name, owner="me"):
@@ -323,9 +333,8 @@ def test_each_client_holds_locks_and_goes_on_after_an_exception(run: Run, shop: 
     run(work)
     assert seen == [("bad", 1), ("good", 1), ("bad", 2)]
     assert [each.error for each in shop.mails.failed(name)] == ["OSError: no \\udc80 mail"]
-    assert [each.exc_info[0] for each in caplog.records if each.name == "txraft.parts"] == [OSError, OSError]
+    assert [each.exc_info[0] for each in records] == [OSError, OSError]
     assert shop.locks.owner(name) is None
-    caplog.clear()
 
 
 def test_break_gives_the_next_job_back_with_each_client(run: Run, shop: Shop, name: str) -> None:
