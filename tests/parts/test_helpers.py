@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging.handlers
+import logging
 import os
 import pathlib
 import threading
@@ -308,10 +308,10 @@ def test_the_first_example_runs(shop: Shop) -> None:
 @pytest.fixture
 def records(monkeypatch) -> list[logging.LogRecord]:
     """The log of the parts. pytest doesn't get it, since it can't pass broken Unicode between its processes."""
-    handler, logger = logging.handlers.BufferingHandler(1000), logging.getLogger("txraft.parts")
-    monkeypatch.setattr(logger, "handlers", [handler])
-    monkeypatch.setattr(logger, "propagate", False)
-    return handler.buffer
+    kept: list[logging.LogRecord] = []
+    # A filter that returns None drops the record.
+    monkeypatch.setattr(logging.getLogger("txraft.parts"), "filters", [kept.append])
+    return kept
 
 
 def test_each_client_holds_locks_and_goes_on_after_an_exception(run: Run, shop: Shop, name: str, records) -> None:
