@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.tcp import Client as TCPClient
+from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
 
 from txraft.admin.cli.certs import write_certificates
@@ -171,6 +172,21 @@ class ConnectionTests(TestCase):
         await DeferredList([client.lost, server.lost])
         client.transport.write(b"much too late")
         self.assertEqual(b"".join(received), b"".join(pieces))
+
+    @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+    async def test_a_client_that_asks_for_small_records_gets_all_data(self) -> None:
+        """Small devices do so (RFC 6066, section 4). OpenSSL then takes only one such record in each call."""
+        server, own = Peer(), self.home / "certs" / US
+        endpoint = await self.endpoint_of(tls_of(self.home).listener(Factory.forProtocol(lambda: server)))
+        options = f"s_client -quiet -maxfraglen 512 -connect 127.0.0.1:{endpoint(US)._port}".split()
+        options += ["-cert", str(own / "server.pem"), "-key", str(own / "server.key")]
+        client = getProcessOutputAndValue(shutil.which("openssl"), options, stdinBytes=b"hello")
+        await server.heard
+        server.transport.write(data := os.urandom(2000))
+        server.transport.loseConnection()
+        received, _, _ = await client
+        await server.lost
+        self.assertEqual(received, b"\0hello" + data)
 
     async def test_a_dead_peer_is_noticed_with_tls_too(self) -> None:
         for end in await self.connect():

@@ -253,12 +253,14 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
         ):
             connection = self.getHandle()
             try:
-                connection.send(bytes)
+                sent = connection.send(bytes)
             except SSL.Error:
                 pass  # Nothing was sent, and Twisted's attempt ends in the same way.
             else:
                 write_now(self.transport, connection.bio_read(2 * _RECORD_BYTES))
-                return
+                if sent == len(bytes):
+                    return
+                bytes = bytes[sent:]  # The peer has asked for smaller records.
         super().write(bytes)
 
     def _check_handshake(self) -> None:
