@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import random
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.storage_cases import entries, run
-from txraft.errors import DamagedLog, StorageError
+from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import Syncs
@@ -97,6 +98,20 @@ class WriteAheadLogTests(SynchronousTestCase):
         # The records, the first zeros, and the reservation.
         self.assertEqual(disk.calls - before, {"pwrite": 30 + 2, "fdatasync": 30, "create": 1, "fsync": 1})
         self.assertEqual(disk.read_file(SPARE), bytes(1 << 22))
+
+    def test_what_a_failed_reservation_has_taken_need_not_be_freed_again(self):
+        self.wal = make_wal(disk := FakeDisk(random.Random(1)), segment_bytes=1 << 20)
+        self.wal.create()
+        self.wal.prepare()
+        self.wal.append([run(1, [b"x" * 70_000])])
+        disk.fail("pwrite", error=errno.ENOSPC, written=900_000, under=SPARE)
+        self.assertRaises(NoSpace, self.wal.prepare)
+        missing = (1 << 20) - len(disk.read_file(SPARE))
+        disk.fill(but_for=missing - 1)
+        self.assertFalse(self.wal.complete_next())
+        disk.fill(but_for=missing)
+        self.assertTrue(self.wal.complete_next())
+        self.assertEqual(disk.read_file(SPARE), bytes(1 << 20))
 
     def test_a_reused_segment_gets_real_zeros_also_for_large_records(self):
         """Reserving space leaves the old records in the file, and recovery would take them for damage."""

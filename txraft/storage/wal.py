@@ -244,7 +244,8 @@ class WriteAheadLog:
         # This fails if the server may no longer change its directory. Then the next segment couldn't get its name.
         self._files.list_directory(directory_of(self._log_path))
         if self._spare is None or self._spare.is_new:
-            missing = self._segment_bytes - (self._spare.filled if self._spare is not None else 0)
+            # Not `filled`: a reservation that has failed keeps the room that it got.
+            missing = self._segment_bytes - (self._files.size(self._spare.handle) if self._spare is not None else 0)
             if self._files.free_bytes(directory_of(self._log_path)) < missing:
                 return False
         self._complete_spare(self._segment_bytes)
