@@ -21,7 +21,11 @@ from twisted.python import usage
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.processes import RAFTCTL, ROOT, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from txraft.kv.plugin import KeyValuePlugin
+from txraft.server import assembly
+from txraft.server.embedding import RaftService
 from txraft.server.tap import Options, makeService
+from txraft.storage.writer import MAX_WAIT_S
 
 
 class OptionsTests(SynchronousTestCase):
@@ -197,6 +201,20 @@ class OptionsTests(SynchronousTestCase):
         self.assertTrue(IService.providedBy(service))
         self.assertEqual(before, after)
         self.assertEqual(sorted(os.listdir(self.directory)), ["raft.conf"])
+
+    def test_twistd_waits_for_a_quick_disk_but_a_server_in_another_program_does_not(self) -> None:
+        class MadeWriter(Exception):
+            """Ends the start, and tells how long the log's writer may block the reactor."""
+
+        def make_writer(reactor: object, max_wait_s: float = 0.0) -> None:
+            raise MadeWriter(max_wait_s)
+
+        self.patch(assembly, "WriterThread", make_writer)
+        options = Options()
+        options.parseOptions(["--config", str(self.config)])
+        self.assertEqual(self.assertRaises(MadeWriter, makeService, options).args, (MAX_WAIT_S,))
+        embedded = RaftService(self.config, KeyValuePlugin())
+        self.assertEqual(self.assertRaises(MadeWriter, embedded.startService).args, (0.0,))
 
 
 def open_files() -> int:
