@@ -50,7 +50,7 @@ class PluginTests(SynchronousTestCase):
 
     def test_an_error_for_an_unknown_name_lists_the_installed_ones(self) -> None:
         self.install("acme_listed", "acme")
-        advice = "use acme or coordinator or kv or module:Class for your own class"
+        advice = "use acme, coordinator, kv, or module:Class for your own class"
         self.assertEqual(self.problem("acne"), f"state_machine=acne is not installed; {advice}")
 
     def test_an_error_for_two_plugins_with_one_name_shows_both_files(self) -> None:

@@ -83,7 +83,9 @@ class OptionsTests(SynchronousTestCase):
         self.config.write_text("\nstate_machine=kw\n")
         code, _ = self.ended("--config", str(self.config))
         self.assertEqual(
-            code, f"{self.config}:2: state_machine=kw is not installed; use kv or module:Class for your own class"
+            code,
+            f"{self.config}:2: state_machine=kw is not installed; use coordinator, kv, or module:Class "
+            "for your own class",
         )
 
     def test_an_error_for_a_key_of_the_state_machine_shows_its_line(self) -> None:

@@ -8,7 +8,6 @@ import weakref
 from collections.abc import Sequence
 from hashlib import sha1
 
-import attrs
 import pytest
 
 from tests.support.kv import Client, Server, resp
@@ -240,8 +239,8 @@ def test_a_read_only_script_sees_the_writes_before_it_in_a_pipeline() -> None:
 
 
 def test_no_script_of_a_user_that_may_only_read_is_in_the_log(server: Server) -> None:
-    server.context.limits = attrs.evolve(server.context.limits, user=READER)
     client = server.connect()
+    client.protocol.become(READER)
     assert b"can't run this command" in client.ask("EVAL", "return redis.call('set', 'a', 1)", 0)
     name = sha1(b"return 7").hexdigest()
     reply = transact(server, [("SCRIPT", "LOAD", "return 7"), ("EVALSHA", name, 0), ("EVAL", "return 8", 0)], client)

@@ -165,7 +165,7 @@ def counted_reads(unread_bytes):
     server = Server(bounds=ConnectionLimits(1 << 20, 10_000, 1 << 20, unread_bytes))
     call(server.machine, *FILLING["hash"])
     evaluated = []
-    server.node.query = lambda request: evaluated.append(request) or server.machine.query(request)
+    server.host.query = lambda request: evaluated.append(request) or server.machine.query(request)
     return server, server.connect(), evaluated
 
 
@@ -184,13 +184,13 @@ def test_pipelined_reads_stop_while_the_client_leaves_too_much_unread():
 
 def test_pipelined_reads_share_the_turn():
     server, client, evaluated = counted_reads(1 << 30)
-    query = server.node.query
+    query = server.host.query
 
     def slow(request):
         server.clock.rightNow += 0.004
         return query(request)
 
-    server.node.query = slow
+    server.host.query = slow
     replies = client.send(resp("HLEN", "big") * 20 + resp("PING"))
     assert len(evaluated) == 3
     server.clock.advance(0)

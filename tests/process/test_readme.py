@@ -277,5 +277,6 @@ def test_a_configuration_is_checked_and_state_machines_are_listed(shell: Shell, 
     checked = run(shell(command("twistd raftcore --config raft.conf --check-config")), tmp_path)
     assert (checked.returncode, checked.stdout[:4]) == (0, "ok: "), checked.stderr
     listed = run(shell(command("twistd raftcore --list-state-machines")), tmp_path)
-    assert (listed.returncode, listed.stdout[:3]) == (0, "kv "), listed.stderr
+    names = [line.split()[0] for line in listed.stdout.splitlines()]
+    assert (listed.returncode, names) == (0, ["coordinator", "kv"]), listed.stderr
     assert sorted(os.listdir(tmp_path)) == before

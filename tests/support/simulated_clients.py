@@ -81,7 +81,7 @@ class Network:
     def _open_port(self, server: Any) -> None:
         server.node.advertise(client_address=f"{server.server_id}:1")
         host = Host(server.node, server.clock, ("127.0.0.1", 1, ""))
-        self.factories[server.server_id] = listen(host, server.node.machine)
+        self.factories[server.server_id] = listen(host, server.machine)
         host.logins._run_in_thread = execute
         if self._has_users:
             server.clock.callLater(0, host.logins.start)

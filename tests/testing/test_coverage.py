@@ -144,6 +144,8 @@ def test_unwritten_entries_of_a_single_server_count():
     """R18"""
     watched = Watched(size=1)
     watched.cluster.run(1)
+    # A quicker write would end within the flush.
+    watched.cluster.servers["s1"].disk_seconds = lambda: 0.005
     watched.leader.propose(b"x")
     assert watched.rows_reached_by(lambda: watched.cluster.run(0)) == set()
     assert watched.leader.raft.log.last_index > watched.leader.raft.log.durable_index

@@ -152,7 +152,7 @@ def test_the_same_seed_gives_the_same_run():
 
 
 def test_a_machine_that_cannot_be_simulated_is_refused_with_the_reason(monkeypatch):
-    with pytest.raises(ConfigError, match="state_machine=nothing is not installed; use kv"):
+    with pytest.raises(ConfigError, match="state_machine=nothing is not installed; use coordinator, kv"):
         simulate("nothing")
     monkeypatch.setattr("tests.support.broken_machines.sound", find_simulated.__class__)
     with pytest.raises(ConfigError, match=r"tests\.support\.broken_machines:sound is not a plugin"):

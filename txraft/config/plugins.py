@@ -72,8 +72,8 @@ def find_state_machine(wanted: str) -> IStateMachinePlugin:
         raise ConfigError(f"state_machine={wanted} is the name of {len(matching)} plugins; keep one of {origins}")
     if not matching:
         _explain_plugin_files(wanted)
-        names = [*sorted({plugin.name for plugin in installed}), "module:Class for your own class"]
-        raise ConfigError(f"state_machine={wanted} is not installed; use {' or '.join(names)}")
+        names = "".join(f"{name}, " for name in sorted({plugin.name for plugin in installed}))
+        raise ConfigError(f"state_machine={wanted} is not installed; use {names}or module:Class for your own class")
     return matching[0].load() if isinstance(matching[0], NamedMachine) else matching[0]
 
 

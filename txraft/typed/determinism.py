@@ -190,7 +190,7 @@ def code_of(machine: Any) -> str:
     """
     parts: dict[str, str] = {}
     # A release may tidy the code of its own parts. That is no reason to warn the user.
-    functions = [each for each in _changing(machine) if not each.__module__.startswith(OWN_PARTS)]
+    functions = [each for each in _changing(machine) if not str(each.__module__).startswith(OWN_PARTS)]
     while functions:
         function = functions.pop()
         if function.__qualname__ in parts:

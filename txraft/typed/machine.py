@@ -304,7 +304,7 @@ def part_types(machine: Any) -> dict[str, Any]:
 
 def is_txrafts(machine: type) -> bool:
     """Return whether txraft ships this class, or a base class of it other than `Machine`."""
-    return any(each.__module__.startswith(OWN_PARTS) for each in machine.__mro__)
+    return any(str(each.__module__).startswith(OWN_PARTS) for each in machine.__mro__)
 
 
 def lost_timers(machine: type[Machine]) -> Iterator[str]:
