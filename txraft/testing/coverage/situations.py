@@ -16,10 +16,11 @@ from txraft.core.messages import (
     PreVoteResponse,
     RequestVote,
     RequestVoteResponse,
+    TimeoutNow,
 )
 from txraft.core.quorum import committed_index
 from txraft.core.raft import Ready
-from txraft.testing.coverage import changes, snapshots
+from txraft.core.snapshot import SnapshotMeta
 from txraft.testing.coverage.step import ProgressBefore, Step
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 def of_step(step: Step) -> Iterator[str]:
     """A server has handled a message."""
-    yield from changes.of_step(step)
+    yield from _of_membership(step)
     if step.raft.role is not step.role:
         if step.has_raised_term and step.voted_for is not None:
             yield "E03"
@@ -45,6 +46,24 @@ def of_step(step: Step) -> Iterator[str]:
             yield from _of_request(step, step.message)
         case PreVoteResponse() | RequestVoteResponse():
             yield from _of_vote(step, step.message)
+
+
+def _of_membership(step: Step) -> Iterator[str]:
+    raft, membership = step.raft, step.raft.membership
+    if raft.memberships.current_index < step.membership_index:
+        yield "M05"
+    is_new = raft.memberships.current_index > step.membership_index
+    if is_new and membership.outgoing and len({*membership.voters} ^ {*membership.outgoing}) > 1:
+        yield "M03"
+    is_stranger = step.sender not in membership.members
+    match step.message:
+        case PreVote() if isinstance(step.role, Leader) and is_stranger:
+            yield "M09"
+        case RequestVote() if membership.members and (is_stranger or not membership.is_voter(raft.server_id)):
+            if any(isinstance(answer, RequestVoteResponse) and answer.granted for answer in step.answers):
+                yield "M14"
+        case TimeoutNow() if step.message.term == step.term and raft.role is step.role:
+            yield "E16"
 
 
 def _of_append_entries(step: Step, message: AppendEntries) -> Iterator[str]:
@@ -163,7 +182,8 @@ def of_pre_candidacy(watch: Watch) -> Iterator[str]:
 
 def of_leadership(watch: Watch) -> Iterator[str]:
     """A candidate is about to become the leader."""
-    yield from changes.of_leadership(watch)
+    if watch.raft.membership.outgoing:
+        yield "M15"
     network, ids, log = watch.coverage.cluster.network, watch.coverage.cluster.ids, watch.raft.log
     if any(network.is_cut(one, other) and not network.is_cut(other, one) for one in ids for other in ids):
         yield "E14"
@@ -175,7 +195,7 @@ def of_leadership(watch: Watch) -> Iterator[str]:
 
 def of_following(watch: Watch, term: int) -> Iterator[str]:
     """A server is about to become a follower in this term."""
-    yield from snapshots.of_following(watch)
+    yield from _of_ending_role(watch)
     raft = watch.raft
     if isinstance(raft.role, Candidate | Leader) and raft.write_age_ticks is not None:
         yield "E18"
@@ -186,6 +206,13 @@ def of_following(watch: Watch, term: int) -> Iterator[str]:
         # The bytes are counted when a command is accepted, before it is appended.
         if raft.role.uncommitted_bytes > raft.log.bytes_between(raft.commit_index + 1, raft.log.last_index + 1):
             yield "R22"
+
+
+def _of_ending_role(watch: Watch) -> Iterator[str]:
+    """A server is about to become a follower, or to crash."""
+    role = watch.raft.role
+    if isinstance(role, Leader) and role.snapshots.held_index is not None:
+        yield "S15"
 
 
 def of_read(watch: Watch) -> Iterator[str]:
@@ -216,11 +243,33 @@ def of_written(watch: Watch, last_index: int, last_term: int) -> Iterator[str]:
         yield "R14"
 
 
+def of_install(watch: Watch, meta: SnapshotMeta) -> Iterator[str]:
+    """A server is about to install a snapshot that it has received."""
+    raft = watch.raft
+    if meta.last_index < raft.commit_index:
+        yield "S03"
+    elif meta.last_index < raft.log.last_index and raft.log.matches(meta.last_index, meta.last_term):
+        yield "S02"
+    if meta.last_term < raft.term and raft.voted_for is not None:
+        yield "S04"
+    if watch.installs:
+        yield "S13"
+    rafts = [raft, *(node.raft for node in watch.coverage.cluster.running() if node.raft is not None)]
+    if any(each.memberships.index_at(each.commit_index) > meta.membership_index for each in rafts):
+        yield "M18"
+
+
 def of_start(watch: Watch, is_cut: bool) -> Iterator[str]:
     """A process has recovered its log. `is_cut`: it cut off a torn record."""
-    yield from changes.of_start(watch)
-    yield from snapshots.of_start(watch)
-    log = watch.raft.log
+    log, membership_index = watch.raft.log, watch.raft.memberships.current_index
+    if membership_index > max(1, watch.past.commit_index):
+        yield "M04"
+    if 1 < membership_index <= log.base_index:
+        yield "M06"
+    if 0 < membership_index <= log.base_index:
+        yield "S05"
+    if log.base_index and log.base_index == watch.raft.commit_index:
+        yield "S01"
     if log.last_index < watch.past.commit_index:
         yield "R17"
     if is_cut:
@@ -231,7 +280,7 @@ def of_start(watch: Watch, is_cut: bool) -> Iterator[str]:
 
 def of_crash(watch: Watch) -> Iterator[str]:
     """A process is about to crash. It may already have stopped because of an error."""
-    yield from snapshots.of_crash(watch)
+    yield from _of_ending_role(watch)
     raft, node = watch.raft, watch.server.node
     if raft.log.last_index > raft.log.durable_index:
         if isinstance(raft.role, Follower):
@@ -240,6 +289,8 @@ def of_crash(watch: Watch) -> Iterator[str]:
             yield "R18"
     if watch.server.disk.has_unsynced_names():
         yield "D02"
+    if watch.server.disk.has_unsynced_names(".snapshot"):
+        yield "S07"
     if node is not None and node.failure is not None:
         yield "D01" if "sync failed" in str(node.failure) else "D08"
         if isinstance(raft.role, Candidate | Leader):

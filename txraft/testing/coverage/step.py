@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 class ProgressBefore:
     """The sender's progress before the message, as the leader knew it. `now` is the live object."""
 
-    __slots__ = ("confirmed_round", "is_probing", "match_index", "next_index", "now")
-
     def __init__(self, now: Progress) -> None:
         self.now = now
         self.match_index = now.match_index
@@ -35,25 +33,6 @@ class Step:
     :ivar has_voted: whether the sender had already voted in this campaign.
     :ivar progress: the sender's progress if a leader got an answer to its entries, else None.
     """
-
-    __slots__ = (
-        "answers",
-        "commit_index",
-        "has_voted",
-        "heard_leader",
-        "last_index",
-        "last_term",
-        "leader_id",
-        "membership_index",
-        "message",
-        "progress",
-        "raft",
-        "role",
-        "sender",
-        "term",
-        "voted_for",
-        "watch",
-    )
 
     def __init__(self, watch: Watch, sender: str, message: Message) -> None:
         raft = watch.raft

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -20,8 +20,8 @@ from txraft.core.raft import Persist, Raft, Ready
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
 from txraft.sessions.table import CARRY_OUT, Key, NewCommands, SessionCommand
-from txraft.testing.checks.invariants import require
-from txraft.testing.coverage import situations, snapshots
+from txraft.testing.checks.invariants import broken, require
+from txraft.testing.coverage import situations
 from txraft.testing.coverage.cells import cells_of
 from txraft.testing.coverage.step import Step
 from txraft.testing.world.cluster import Cluster
@@ -82,22 +82,18 @@ class Coverage:
         seen = self._rows.union(rows, situations.of_run(faults, outcomes))
         return dict(sorted((self._cells + Counter(seen)).items()))
 
-    def note(self, rows: Iterator[str]) -> None:
+    def note(self, rows: Iterable[str]) -> None:
         """Mark these rows as reached."""
         self._rows.update(rows)
 
     def note_step(self, step: Step) -> None:
         """Count a message after a server has handled it."""
+        server_id = step.raft.server_id
         try:
             for name in cells_of(step):
                 self._cells[name] += 1
         except KeyError as error:
-            require(
-                False,
-                "a message had an outcome that the coverage table lists as impossible",
-                error.args[0],
-                step.raft.server_id,
-            )
+            broken("a message had an outcome that the coverage table lists as impossible", error.args[0], server_id)
         self._rows.update(situations.of_step(step))
         self.committed_index = max(self.committed_index, step.raft.commit_index)
 
@@ -241,7 +237,7 @@ class Watch:
         inner(last_index, last_term)
 
     def _on_install(self, inner: Callable[[SnapshotMeta], bool], meta: SnapshotMeta) -> bool:
-        self.coverage.note(snapshots.of_install(self, meta))
+        self.coverage.note(situations.of_install(self, meta))
         is_installed = inner(meta)
         self.installs += is_installed
         return is_installed
@@ -252,7 +248,7 @@ class Watch:
             self._carried_out.add(command)
         elif not isinstance(outcome, Failure):
             is_before = isinstance(self.raft.role, Leader) and command not in self._carried_out
-            self.coverage.note(iter(("C07", "C14") if is_before else ("C07",)))
+            self.coverage.note(("C07", "C14") if is_before else ("C07",))
         return outcome
 
     def _on_admit_all(
