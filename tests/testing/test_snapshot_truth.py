@@ -13,7 +13,7 @@ from txraft.errors import ChildFailed
 from txraft.interfaces import SnapshotWay
 from txraft.storage import snapshot_file, snapshots
 from txraft.testing.checks.machine_truth import Witness
-from txraft.testing.faults.snapshots import SNAPSHOTS, SnapshotFaults
+from txraft.testing.faults.kinds import SNAPSHOTS, Faults
 from txraft.testing.workloads.registers import RegisterMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
@@ -75,7 +75,7 @@ def test_a_snapshot_that_counts_too_soon_is_found(monkeypatch):
 def test_a_garbled_snapshot_never_counts():
     """S11."""
     cluster, server_id = working()
-    SnapshotFaults(cluster, random.Random(1)).do_garble(server_id, "1000", "2")
+    Faults(cluster, random.Random(1)).do_garble(server_id, "1000", "2")
     [failure] = take(cluster, server_id)
     assert "damaged" in str(failure.value)
     assert cluster.node(server_id).status().snapshots.index == 0
@@ -166,7 +166,7 @@ def test_a_slow_snapshot_is_made_in_slices():
 def test_faults_reach_the_writer_of_snapshots(call, error):
     """D08: only calls on snapshot files fail."""
     cluster, server_id = working()
-    SnapshotFaults(cluster, random.Random(1)).do_fail_snapshot(server_id, call, error, "1")
+    Faults(cluster, random.Random(1)).do_fail_snapshot(server_id, call, error, "1")
     cluster.node(server_id).propose(b"the log is written as before")
     cluster.run(0.5)
     [failure] = take(cluster, server_id)
@@ -176,7 +176,7 @@ def test_faults_reach_the_writer_of_snapshots(call, error):
 
 def test_a_server_can_crash_while_it_writes_a_snapshot():
     cluster, server_id = working()
-    faults = SnapshotFaults(cluster, random.Random(1))
+    faults = Faults(cluster, random.Random(1))
     faults.do_halt_snapshot(server_id, "none", "2")
     cluster.node(server_id).propose(b"the log is written as before")
     cluster.run(0.5)
@@ -189,7 +189,7 @@ def test_a_server_can_crash_while_it_writes_a_snapshot():
 def test_a_lagging_server_gets_a_snapshot_and_is_overtaken():
     """S03: a new leader sends entries before the received snapshot is installed."""
     cluster, server_id = working()
-    faults = SnapshotFaults(cluster, random.Random(1))
+    faults = Faults(cluster, random.Random(1))
     away = next(other for other in cluster.ids if other != server_id)
     # The child process may hang.
     cluster.servers[server_id].witness.snapshot_way = SnapshotWay.INLINE

@@ -26,7 +26,7 @@ _MOVES = {
     ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions upkeep",
     ("txraft.testing", "txraft.testing.world"): "clock cluster disk disk_files forker network server transfers writer",
     ("txraft.testing", "txraft.testing.faults"): (
-        "damage forgeries snapshot_faults>snapshots rollbacks schedule profiles"
+        "damage forgeries snapshot_faults>kinds rollbacks>kinds schedule profiles"
     ),
     ("txraft.testing", "txraft.testing.workloads"): (
         "workload registers leases session_clients machines recording operators"

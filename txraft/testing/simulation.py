@@ -34,8 +34,8 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.coverage.watch import Coverage
+from txraft.testing.faults.kinds import Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
-from txraft.testing.faults.rollbacks import RollbackFaults
 from txraft.testing.faults.schedule import KEEPS, Action, draw
 from txraft.testing.workloads.leases import LeaseClients
 from txraft.testing.workloads.machines import MachineWorkload
@@ -211,7 +211,7 @@ class Simulation:
         self.schedule = list(schedule) if schedule is not None else drawn
         # A new generator, so that a saved schedule runs the same even if the drawing of schedules changes.
         rng = random.Random(f"run {options.seed}")
-        self.faults = RollbackFaults(self.cluster, rng)
+        self.faults = Faults(self.cluster, rng)
         self.operators = Operators()
         self._election_s = longest / 1000
         self._endings = Endings(

@@ -9,13 +9,18 @@ from collections.abc import Callable
 
 from twisted.internet.interfaces import IDelayedCall
 
-from txraft.errors import OutdatedData, StorageError, TxraftError
+from txraft.errors import HistoryDiffers, OutdatedData, StorageError, TxraftError
 from txraft.testing.checks.invariants import require
 from txraft.testing.faults.damage import Damage
 from txraft.testing.faults.forgeries import forge
 from txraft.testing.faults.schedule import DISKS, NETWORKS, ROLES, Action
 from txraft.testing.world.cluster import Cluster
-from txraft.testing.world.disk import Halted
+from txraft.testing.world.disk import FakeDisk, Halted
+from txraft.testing.world.network import nothing
+
+SNAPSHOTS = "/data/snapshots"
+NOTICED_WITHIN = 20
+"""In units of the longest election timeout."""
 
 
 class Faults:
@@ -34,6 +39,9 @@ class Faults:
         self._rng = rng
         self._ends: list[IDelayedCall] = []
         self._damage = Damage(cluster, rng)
+        self._copies: dict[str, list[FakeDisk]] = {server_id: [] for server_id in cluster.ids}
+        self._barred: set[str] = set()
+        """The servers that have stopped because of another history."""
 
     def carry_out(self, action: Action) -> None:
         """
@@ -59,6 +67,9 @@ class Faults:
 
     def restart_failed(self) -> None:
         """Restart all servers that stopped because their disk failed, as a supervisor does."""
+        if self._cluster.record.histories.is_forked:
+            self._restart_after_rollback()
+            return
         for server_id, server in sorted(self._servers.items()):
             if server.node is None or server.writer is None:
                 continue
@@ -76,15 +87,29 @@ class Faults:
                     self._cluster.crash(server_id, keep="all")
                     self._start(server_id)
 
+    def _restart_after_rollback(self) -> None:
+        """After a rollback, servers also stop because they are an old copy, or have another history."""
+        for server_id, server in sorted(self._servers.items()):
+            failure = server.node.failure if server.node is not None else None
+            if failure is not None and server.writer is not None and not server.writer.busy_seconds:
+                is_explained = isinstance(failure, OutdatedData | HistoryDiffers)
+                require(is_explained, "a server stopped without saying that data was lost", server_id, failure)
+                self.do_crash(server_id, "all")
+                self._start(server_id)
+
     def _start(self, server_id: str) -> None:
-        """Start a server. If its disk is too full for that, it stays stopped."""
+        """Start a server. If its disk is too full for that, or is barred after a rollback, it stays stopped."""
         self.counts["start on a full disk"] += self._servers[server_id].disk.is_full
         try:
             self._cluster.start(server_id)
-        except StorageError:
-            if not self._servers[server_id].disk.is_full:
+        except StorageError as error:
+            if self._servers[server_id].disk.is_full:
+                self.counts["no start on a full disk"] += 1
+            elif self._cluster.record.histories.is_forked and "DO_NOT_START" in str(error):
+                return
+            else:
                 raise
-            self.counts["no start on a full disk"] += 1
+        require(server_id not in self._barred, "a server with another history started again", server_id)
 
     def end(self) -> None:
         """
@@ -96,6 +121,7 @@ class Faults:
         for server in self._servers.values():
             server.disk.work()
         self._cluster.watch_roles(None)
+        self._cluster.network.on_commit = nothing
         self.have_ended = True
         for call in self._ends:
             if call.active():
@@ -114,8 +140,13 @@ class Faults:
         self._damage.end()
 
     def do_crash(self, server_id: str, keep: str) -> None:
+        server = self._servers[server_id]
+        if server.node is not None and isinstance(server.node.failure, HistoryDiffers):
+            self.counts["other history noticed"] += 1
+            if server.writer is not None and not server.writer.busy_seconds:
+                self._barred.add(server_id)
         self._damage.end()
-        if self._servers[server_id].node is not None:
+        if server.node is not None:
             self.counts["crash"] += 1
             self._cluster.crash(server_id, keep)
 
@@ -408,3 +439,137 @@ class Faults:
         done = damage(*server_ids)
         if done is not None:
             self.counts[done] += 1
+
+    # -- while servers take, send, receive or install a snapshot
+
+    def do_lag(self, server_id: str, milliseconds: str) -> None:
+        """Disconnect a server until the leader has dropped the log entries that it needs."""
+        self.counts["lag"] += 1
+        self.do_blip(server_id, "both", milliseconds)
+        self._after(str(int(milliseconds) * 2 // 3), self._take_at_leader)
+
+    def _take_at_leader(self) -> None:
+        leader = self._cluster.leader()
+        if leader is not None:
+            self.do_slow_snapshots(leader.settings.server_id, "0")
+            self.do_snapshot(leader.settings.server_id)
+
+    def do_overtake(self, how: str, timeouts: str) -> None:
+        """
+        Make the next installation of a received snapshot slow. Pitfalls S10, S03, S02.
+
+        :param how: `wait` lets the leader continue and take new snapshots. `cut` disconnects the leader, so that the
+            next one sends entries. `bounce` restarts all other servers, so that the new leader doesn't know what is
+            committed. It is then connected only to the slow server.
+        :param timeouts: duration of the installation, in election timeouts.
+        """
+        network = self._cluster.network
+
+        def strike(sender_id: str, receiver_id: str) -> None:
+            network.on_commit = nothing
+            self.counts[f"overtake {how}"] += 1
+            receiver = self._servers[receiver_id]
+            milliseconds = str(int(float(timeouts) * self._cluster.node(receiver_id).settings.max_election_timeout))
+            before, receiver.snapshot_seconds = receiver.snapshot_seconds, lambda: int(milliseconds) / 1000
+            self._after(str(int(milliseconds) // 2), setattr, receiver, "snapshot_seconds", before)
+            if how == "cut":
+                self._after("0", self.do_blip, sender_id, "both", milliseconds)
+            elif how == "bounce":
+                for other_id in self._cluster.ids:
+                    if other_id != receiver_id:
+                        self._after("0", self.do_bounce, other_id, "all", "10")
+                self._cluster.watch_roles(lambda other_id, role: self._leave_alone(other_id, role, receiver_id))
+
+        network.on_commit = strike
+
+    def _leave_alone(self, server_id: str, role: str, other_id: str) -> None:
+        """Connect a new leader to one other server only, until it steps down."""
+        if role != "leader" or server_id == other_id:
+            return
+        self._cluster.watch_roles(None)
+        for_ms = str(2 * self._cluster.node(server_id).settings.max_election_timeout)
+        for stranger_id in self._cluster.ids:
+            if stranger_id not in (server_id, other_id):
+                for link in ((server_id, stranger_id), (stranger_id, server_id)):
+                    self._cluster.network.cut(*link)
+                    self._after(for_ms, self._cluster.network.mend, *link)
+
+    def do_slow_snapshots(self, server_id: str, milliseconds: str) -> None:
+        """Make snapshots slow, as if they were large. Writes to the log stay fast."""
+        self.counts["slow snapshots"] += 1
+        server, longest, rng = self._servers[server_id], int(milliseconds) / 1000, self._rng
+        server.snapshot_seconds, server.chunk_seconds = (lambda: rng.uniform(0, longest)), longest / 10
+
+    def do_fail_snapshot(self, server_id: str, call: str, error: str, number: str) -> None:
+        """Let one of the next system calls on snapshot files fail."""
+        if self._servers[server_id].node is not None:
+            self.counts[f"snapshot {error}"] += 1
+            disk = self._servers[server_id].disk
+            disk.fail(call, int(number), getattr(errno, error), under=SNAPSHOTS)
+
+    def do_halt_snapshot(self, server_id: str, keep: str, number: str) -> None:
+        """Crash a server in one of the next system calls on snapshot files."""
+        self._halt(server_id, keep, int(number), SNAPSHOTS)
+
+    def do_garble(self, server_id: str, place: str, number: str) -> None:
+        """Flip a bit in one of the next writes to snapshot files."""
+        if self._servers[server_id].node is not None:
+            self.counts["garbled snapshot"] += 1
+            self._servers[server_id].disk.garble(SNAPSHOTS, int(place), int(number))
+
+    # -- older copies of disks, as with a restored virtual machine
+    # No condition protects the cluster from these faults. `Histories` says what must still hold.
+
+    def do_copy_disks(self) -> None:
+        for server_id, server in self._servers.items():
+            self._copies[server_id].append(server.disk.copy())
+
+    def do_roll_back(self, server_id: str) -> None:
+        """Restart a server from one of the last copies of its disk."""
+        copies = self._copies[server_id]
+        if copies:
+            self.do_crash(server_id, "all")
+            if self._cluster.roll_back(server_id, self._rng.choice(copies[-2:]).copy()):
+                self.counts["rolled back"] += 1
+                self._barred.discard(server_id)
+            self._start(server_id)
+
+    def do_fork(self, server_id: str, milliseconds: str) -> None:
+        """Disconnect a server, and roll back all others. It goes on running, and knows what was committed."""
+        self.do_blip(server_id, "both", str(3 * int(milliseconds)))
+        for other_id in self._cluster.ids:
+            if other_id != server_id:
+                self.do_roll_back(other_id)
+
+    def require_noticed(self, election_s: float) -> None:
+        """
+        Connect all servers. Each one that has applied another history than the leader must stop soon.
+
+        :raises InvariantBroken: one goes on.
+        """
+        cluster = self._cluster
+        cluster.network.heal()
+        cluster.network.faults = NETWORKS["good"]
+        for server_id in cluster.ids:
+            self.do_disk(server_id, "fast")
+            self.do_resume(server_id)
+            self.do_start(server_id)
+        for _ in range(NOTICED_WITHIN):
+            cluster.run(election_s)
+            self.restart_failed()
+        is_noticed = cluster.run_until(lambda: not self._unnoticed(), NOTICED_WITHIN * election_s)
+        require(is_noticed, "a server with another history than the leader goes on", self._unnoticed())
+
+    def _unnoticed(self) -> list[str]:
+        digests = {
+            server_id: server.witness.history
+            for server_id, server in sorted(self._servers.items())
+            if server.node is not None and server.node.failure is None and server.witness is not None
+        }
+        leader, histories = self._cluster.leader(), self._cluster.record.histories
+        leaders = digests.get(leader.settings.server_id, b"") if leader is not None else b""
+        return [server_id for server_id, digest in digests.items() if not histories.are_one(digest, leaders)]
+
+
+SnapshotFaults = RollbackFaults = Faults
+"""Its names in earlier releases."""
