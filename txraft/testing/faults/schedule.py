@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import attrs
 
@@ -104,34 +105,46 @@ def _draw_faults(rng: random.Random, profile: Profile, end_ms: int, ids: Sequenc
         yield Action(at_ms, kind, _draw_words(rng, profile, kind, target, ids))
 
 
+_TARGET, _LENGTH = object(), object()
+_ERRORS = ("EIO", "ENOSPC")
+_SNAPSHOT_CALLS = ("create", "pwrite", "pread", "fsync", "rename", "fsync_directory", "readdir", "unlink")
+_WORDS: dict[str, tuple[Any, ...]] = {
+    "crash": (_TARGET, KEEPS),
+    "crash-all": (KEEPS,),
+    "bounce": (_TARGET, KEEPS, _LENGTH),
+    "halt": (_TARGET, KEEPS, range(1, 13)),
+    "stumble": (_TARGET, KEEPS, range(1, 41)),
+    "blip": (_TARGET, ("both", "out", "in"), _LENGTH),
+    "usurp": (_LENGTH,),
+    "strand": (("pause", "stall", "cut"),),
+    "clock": (_TARGET, (0.8, 1.0, 1.25)),
+    "slow-apply": (_TARGET, (0, 0, 5, 100, 500)),
+    "fail-disk": (_TARGET, ("pwrite", "fdatasync", "fsync", "rename"), _ERRORS),
+    "slow-snapshots": (_TARGET, (0, 1, 5, 20, 100)),
+    "fail-snapshot": (_TARGET, _SNAPSHOT_CALLS, _ERRORS, range(1, 4)),
+    "halt-snapshot": (_TARGET, KEEPS, range(1, 13)),
+    "garble": (_TARGET, range(1 << 16), range(1, 13)),
+    **dict.fromkeys(("hiccup", "oversleep", "fork"), (_TARGET, _LENGTH)),
+    **dict.fromkeys(("heal", "reset", "replay", "copy-disks"), ()),
+}
+"""The words of simple faults. A word is the server that is hit, the fault's length in ms, or one of some choices."""
+
+
 def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, ids: Sequence[str]) -> tuple[str, ...]:
     # Logarithmic, from 20 ms to 1 s, because election timeouts range from 50 ms to 2 s.
     length_ms = str(int(10 ** rng.uniform(1.3, 3.0)))
     match kind:
-        case "crash":
-            return (target, rng.choice(KEEPS))
-        case "crash-all":
-            return (rng.choice(KEEPS),)
-        case "bounce":
-            return (target, rng.choice(KEEPS), length_ms)
-        case "halt" | "stumble":
-            return (target, rng.choice(KEEPS), str(rng.randint(1, 12 if kind == "halt" else 40)))
-        case "blip":
-            return (target, rng.choice(("both", "out", "in")), length_ms)
-        case "hiccup" | "oversleep" | "fork":
-            return (target, length_ms)
-        case "usurp":
-            return (length_ms,)
         case "ambush":
             return (*rng.choice(profile.ambushes), length_ms, str(rng.randint(1, 3)))
         case "cut" | "clone":
             return (target, rng.choice(ids)) if rng.random() < 0.5 else (rng.choice(ids), target)
         case "network":
             return (_mostly(rng, NETWORKS, "good"),)
-        case "disk" | "fail-disk" | "fill-disk":
-            return (target, *_draw_of_disks(rng, kind))
-        case "slow-snapshots" | "fail-snapshot" | "halt-snapshot" | "garble":
-            return (target, *_draw_of_snapshots(rng, kind))
+        case "disk":
+            return (target, _mostly(rng, DISKS, "fast"))
+        case "fill-disk":
+            # A leader transfers its leadership after `NO_ROOM_TIMEOUTS`.
+            return (target, str(int(10 ** rng.uniform(1.3, 4.3))))
         case "change":
             return (_draw_asked(rng), *_draw_change(rng, ids))
         case "transfer" | "renew":
@@ -139,44 +152,13 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
         case "edit-servers":
             listed = ids if rng.random() < 0.6 else sorted(rng.sample(ids, rng.randint(1, len(ids))))
             return (rng.choice(("all", "all", target)), ",".join(listed))
-        case "clock":
-            return (target, rng.choice(("0.8", "1.0", "1.25")))
-        case "slow-apply":
-            return (target, rng.choice(("0", "0", "5", "100", "500")))
         case "lag":
             return (target, str(int(10 ** rng.uniform(2.3, 3.3))))
         case "overtake":
             return rng.choice((("cut", "3"), ("bounce", "1.3"), ("bounce", "1.3"), ("bounce", "1.6"), ("wait", "10")))
-        case "strand":
-            return (rng.choice(("pause", "stall", "cut")),)
-        case "heal" | "reset" | "replay" | "copy-disks":
-            return ()
         case _:
-            return (target,)
-
-
-def _draw_of_disks(rng: random.Random, kind: str) -> tuple[str, ...]:
-    match kind:
-        case "disk":
-            return (_mostly(rng, DISKS, "fast"),)
-        case "fill-disk":
-            # A leader transfers its leadership after `NO_ROOM_TIMEOUTS`.
-            return (str(int(10 ** rng.uniform(1.3, 4.3))),)
-        case _:
-            return (rng.choice(("pwrite", "fdatasync", "fsync", "rename")), rng.choice(("EIO", "ENOSPC")))
-
-
-def _draw_of_snapshots(rng: random.Random, kind: str) -> tuple[str, ...]:
-    match kind:
-        case "slow-snapshots":
-            return (rng.choice(("0", "1", "5", "20", "100")),)
-        case "fail-snapshot":
-            call = rng.choice(("create", "pwrite", "pread", "fsync", "rename", "fsync_directory", "readdir", "unlink"))
-            return (call, rng.choice(("EIO", "ENOSPC")), str(rng.randint(1, 3)))
-        case "halt-snapshot":
-            return (rng.choice(KEEPS), str(rng.randint(1, 12)))
-        case _:
-            return (str(rng.randrange(1 << 16)), str(rng.randint(1, 12)))
+            known = {_TARGET: target, _LENGTH: length_ms}
+            return tuple(known.get(word) or str(rng.choice(word)) for word in _WORDS.get(kind, (_TARGET,)))
 
 
 def _draw_change(rng: random.Random, ids: Sequence[str]) -> tuple[str, ...]:
