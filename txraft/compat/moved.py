@@ -32,7 +32,7 @@ _MOVES = {
         "workload registers leases session_clients machines recording operators"
     ),
     ("txraft.testing", "txraft.testing.checks"): (
-        "arrivals endings forgetting>compaction founding>bootstrap history history_truth linearizability models "
+        "arrivals>endings endings forgetting>compaction founding>bootstrap history history_truth linearizability models "
         "machine_truth open_requests partial_truth replays replicas segment_truth session_truth snapshot_truth "
         "store_truth time_truth"
     ),

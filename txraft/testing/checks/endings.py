@@ -6,9 +6,12 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import attrs
+from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txraft.core.change import DEPARTURE_TIMEOUTS, Change
+from txraft.core import snapshot
+from txraft.core.change import DEPARTURE_TIMEOUTS, MAX_IDLE_TIMEOUTS, Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -19,8 +22,7 @@ from txraft.node.identity import REDIAL_S
 from txraft.node.replicas import PATIENCE_S
 from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.seams import Snapshot
-from txraft.testing.checks.arrivals import SLOW_SNAPSHOTS, Arrivals
-from txraft.testing.checks.invariants import require
+from txraft.testing.checks.invariants import broken, require
 from txraft.testing.checks.snapshot_truth import DIRECTORY
 from txraft.testing.faults.schedule import DISKS, NETWORKS
 from txraft.testing.workloads.workload import PROBES, Workload
@@ -34,6 +36,13 @@ REPAIR_WITHIN = 40
 PATIENCE = 2
 """These five are in units of the longest election timeout."""
 
+ADDED_WITHIN = snapshot.MAX_RESTORE_TIMEOUTS + 6 * MAX_IDLE_TIMEOUTS
+"""In longest election timeouts. An earlier change may have to fail first, because its snapshot makes no progress."""
+
+SLOW_SNAPSHOTS = 3
+"""How many times a check waits for its deadline while a snapshot makes progress, because a disk is slow."""
+
+ASK_AGAIN_S = 0.05
 QUICK_WRITE_S = 0.01
 SUPERVISE_S = 0.05
 CHECKS = 50
@@ -41,6 +50,7 @@ CHECKS = 50
 Ask = Callable[[RaftNode, tuple[str, ...], Callable[[bool], None]], None]
 
 
+@attrs.define(eq=False)
 class Endings:
     """
     The public methods are the endings: `safety`, `liveness` and `agreement`.
@@ -50,23 +60,28 @@ class Endings:
     :param restart_failed: restarts servers that stopped because their disk failed.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        workload: Workload,
-        rng: random.Random,
-        election_s: float,
-        ask: Ask,
-        restart_failed: Callable[[], None],
-    ) -> None:
-        self._cluster = cluster
-        self._workload = workload
-        self._rng = rng
-        self._election_s = election_s
-        self._ask = ask
-        self._arrivals = Arrivals(cluster, rng, election_s)
-        self._restart_failed = restart_failed
-        self._is_supervised = False
+    _cluster: Cluster
+    _workload: Workload
+    _rng: random.Random
+    _election_s: float
+    _ask: Ask
+    _restart_failed: Callable[[], None]
+    _is_supervised: bool = False
+
+    @property
+    def _commit_s(self) -> float:
+        return COMMIT_WITHIN * self._election_s
+
+    def _leading(self) -> Raft | None:
+        leader = self._cluster.leader()
+        return leader.raft if leader is not None else None
+
+    def _wait_for(self, asked: Deferred[Any], limit_s: float) -> list[Any]:
+        """Run until a Deferred fires. Return a list with its result or failure, or an empty one after `limit_s`."""
+        outcome: list[Any] = []
+        asked.addBoth(outcome.append)
+        self._cluster.run_until(lambda: bool(outcome), limit_s)
+        return outcome
 
     def _supervise(self) -> None:
         """Restart failed servers regularly. An earlier disk failure may stop a server only now."""
@@ -123,12 +138,8 @@ class Endings:
         self._workload.check_agreement({server_id: cluster.servers[server_id].machine for server_id in members})
 
     def _require_agreement(self) -> None:
-        limit_s = COMMIT_WITHIN * self._election_s
-        require(
-            self._cluster.run_until(self._have_all_applied_everything, limit_s),
-            "the servers did not agree in time",
-            limit_s,
-        )
+        have_agreed = self._cluster.run_until(self._have_all_applied_everything, self._commit_s)
+        require(have_agreed, "the servers did not agree in time", self._commit_s)
 
     def _require_room(self) -> None:
         """
@@ -145,23 +156,21 @@ class Endings:
                 if not raft.has_room or self._cluster.node(server_id).snapshots.taker.is_pausing(is_urgent=True)
             ]
 
-        limit_s = SNAPSHOT_RETRY_S + COMMIT_WITHIN * self._election_s
+        limit_s = SNAPSHOT_RETRY_S + self._commit_s
         has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
         require(has_room, "a server did not find room for commands in time", limit_s, unready())
 
     def _require_equal_replicas(self) -> None:
         """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
-        outcomes: list[Any] = []
         for _ in range(CHECKS):
-            outcomes.clear()
-            self._cluster.elect(self._leader_within_s).replicas.check().addBoth(outcomes.append)
-            require(self._cluster.run_until(lambda: bool(outcomes), 2 * PATIENCE_S), "a comparison did not end")
+            outcomes = self._wait_for(self._cluster.elect(self._leader_within_s).replicas.check(), 2 * PATIENCE_S)
+            require(bool(outcomes), "a comparison did not end")
             if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
                 return
             if isinstance(outcomes[0], Failure) and outcomes[0].check(Overloaded):
                 # An automatic comparison can fill a tiny log. A refusal takes no time, but the snapshot does.
                 self._require_room()
-        require(False, "the replicas were not found equal", outcomes[0])
+        broken("the replicas were not found equal", outcomes[0])
 
     def _require_stable_leader(self) -> None:
         """Without faults, no new election may begin."""
@@ -176,9 +185,8 @@ class Endings:
 
     def _is_ahead(self, node: RaftNode) -> bool:
         """Return whether a server is in a later term than the leader, which is only possible if it isn't a member."""
-        leader = self._cluster.leader()
-        is_known = leader is not None and leader.raft is not None and node.raft is not None
-        return is_known and node.raft.term > leader.raft.term  # type: ignore[union-attr]
+        leader = self._leading()
+        return leader is not None and node.raft is not None and node.raft.term > leader.term
 
     def _require_removed_know(self) -> None:
         """
@@ -192,9 +200,8 @@ class Endings:
             roles = {server_id: node.status().role for server_id, node in non_members if not self._is_ahead(node)}
             return {server_id: role for server_id, role in roles.items() if role not in ("removed", "passive")}
 
-        limit_s = COMMIT_WITHIN * self._election_s
-        is_told = self._cluster.run_until(lambda: not unaware(), limit_s)
-        require(is_told, "a removed server did not learn of its removal in time", limit_s, unaware())
+        is_told = self._cluster.run_until(lambda: not unaware(), self._commit_s)
+        require(is_told, "a removed server did not learn of its removal in time", self._commit_s, unaware())
 
     def _add_all_servers(self) -> None:
         """Without faults, every server can be added, whatever happened to it before. Thesis §4.2.1."""
@@ -205,12 +212,11 @@ class Endings:
 
     def _draw_dispensable_follower(self) -> str | None:
         """Return the id of a follower that a quorum doesn't need, or None."""
-        leader = self._cluster.leader()
-        if leader is None or leader.raft is None:
+        leader = self._leading()
+        if leader is None:
             return None
-        membership = leader.raft.membership
-        voters = membership.voters if len(membership.voters) >= 3 else ()
-        others = [other for other in (*voters, *membership.learners) if other != leader.settings.server_id]
+        voters = leader.membership.voters if len(leader.membership.voters) >= 3 else ()
+        others = [other for other in (*voters, *leader.membership.learners) if other != leader.server_id]
         return self._rng.choice(others) if others else None
 
     def _remove_a_stopped_server(self) -> None:
@@ -236,25 +242,19 @@ class Endings:
             self._require_change(Change(voters=newcomers), "a new server was not added in time")
             leader = self._cluster.leader()
             if leader is not None and self._rng.random() < 0.5:
-                done: list[object] = []
-                leader.transfer_leadership(self._rng.choice(newcomers)).addBoth(done.append)
-                self._cluster.run_until(lambda: bool(done), COMMIT_WITHIN * self._election_s)
+                self._wait_for(leader.transfer_leadership(self._rng.choice(newcomers)), self._commit_s)
                 self._cluster.elect(self._leader_within_s)
 
     def _require_change(self, change: Change, otherwise: str) -> None:
         leader = self._cluster.leader()
         if leader is None:
             return
-        limit_s = COMMIT_WITHIN * self._election_s
         # If a server in a later term is added, there must be a new election. Then the operator repeats the change.
         for is_last in (False, True) if any(map(self._is_ahead, self._cluster.running())) else (True,):
-            outcome: list[object] = []
-            leader.change_membership(change).addBoth(outcome.append)
-            self._cluster.run_until(lambda outcome=outcome: bool(outcome), limit_s)  # type: ignore[misc]
-            is_made = bool(outcome) and isinstance(outcome[0], Membership)
-            if is_made:
+            outcome = self._wait_for(leader.change_membership(change), self._commit_s)
+            if outcome and isinstance(outcome[0], Membership):
                 return
-            require(not is_last, otherwise, limit_s, change, *outcome)
+            require(not is_last, otherwise, self._commit_s, change, *outcome)
             leader = self._cluster.elect(self._leader_within_s)
 
     def _require_snapshot_for_a_follower(self) -> None:
@@ -278,15 +278,14 @@ class Endings:
 
     def _write_and_take(self, leader: RaftNode, members: Sequence[str]) -> None:
         """Commit more entries than a leader keeps in its log, and then take a snapshot."""
-        limit_s, count = COMMIT_WITHIN * self._election_s, 2 * PROBES
+        limit_s, count = self._commit_s, 2 * PROBES
         done: list[bool] = []
         for number in range(count):
             self._request_until_done(members, self._workload.probe(number), done)
         is_done = self._cluster.run_until(lambda: len(done) == count, limit_s)
         require(is_done, "requests were not committed in time", limit_s, members, len(done))
-        taken: list[object] = []
-        leader.take_snapshot().addBoth(taken.append)
-        is_taken = self._cluster.run_until(lambda: bool(taken), limit_s) and isinstance(taken[0], Snapshot)
+        taken = self._wait_for(leader.take_snapshot(), limit_s)
+        is_taken = bool(taken) and isinstance(taken[0], Snapshot)
         require(is_taken, "a snapshot failed without a fault", leader.settings.server_id, *taken)
 
     def _members(self) -> dict[str, Raft]:
@@ -295,8 +294,8 @@ class Endings:
         return {server_id: raft for server_id, raft in rafts.items() if raft is not None}
 
     def _member_ids(self) -> tuple[str, ...]:
-        leader = self._cluster.leader()
-        return leader.raft.membership.members if leader is not None and leader.raft is not None else ()
+        leader = self._leading()
+        return leader.membership.members if leader is not None else ()
 
     def _terms(self) -> set[int]:
         return {raft.term for raft in self._members().values()}
@@ -330,10 +329,63 @@ class Endings:
         done: list[bool] = []
         for number in range(PROBES):
             self._request_until_done(majority, self._workload.probe(number), done)
-        limit_s = COMMIT_WITHIN * self._election_s
-        self._require_of(majority, lambda: len(done) == PROBES, "requests were not committed in time", limit_s)
-        self._arrivals.let_one_in(majority, self._make_well)
+        self._require_of(majority, lambda: len(done) == PROBES, "requests were not committed in time", self._commit_s)
+        self._let_one_in(majority)
         self._is_supervised = False
+
+    def _let_one_in(self, majority: list[str]) -> None:
+        """
+        Add a healthy server that is connected to this majority.
+
+        This must succeed whatever the other servers do, and after any earlier change. Thesis §4.2.1, pitfalls M13.
+
+        :raises InvariantBroken: the server wasn't added in time.
+        """
+        cluster, leader = self._cluster, self._leading()
+        members = leader.membership.members if leader is not None else ()
+        strangers = [server_id for server_id in cluster.ids if server_id not in (*members, *majority)]
+        if not strangers or leader is None or leader.server_id not in majority:
+            return
+        newcomer = self._rng.choice(strangers)
+        for other in majority:
+            cluster.network.mend(newcomer, other)
+            cluster.network.mend(other, newcomer)
+        self._make_well(newcomer)
+        self._ask_in(newcomer)
+        limit_s = ADDED_WITHIN * self._election_s
+        others = [server_id for server_id in cluster.ids if server_id != newcomer]
+        for _ in range(SLOW_SNAPSHOTS):
+            before = cluster.record.received_bytes(others)
+            has_come = cluster.run_until(lambda: self._is_in(newcomer), limit_s)
+            # A leader outside the majority may have no link to the new server.
+            leader = self._leading()
+            has_link = leader is not None and leader.server_id in majority
+            if has_come or not has_link or not cluster.is_quorum([*majority, newcomer]):
+                return
+            if cluster.record.received_bytes(others) == before:
+                break
+        broken("a new server was not added in time", limit_s, newcomer, majority)
+
+    def _is_in(self, newcomer: str) -> bool:
+        """
+        Return whether the server is a voter of the newest leader's committed membership, with no change in progress.
+        """
+        leader = self._leading()
+        if leader is None or leader.membership.is_changing or leader.commit_index < leader.memberships.current_index:
+            return False
+        return newcomer in leader.membership.voters
+
+    def _ask_in(self, newcomer: str) -> None:
+        """Ask the leader to add a server, and repeat this after each failure."""
+
+        def again(_: object = None) -> None:
+            self._cluster.clock.callLater(ASK_AGAIN_S, self._ask_in, newcomer)
+
+        leader = self._cluster.leader()
+        if leader is None or self._cluster.is_paused(leader.settings.server_id):
+            again()
+        elif not self._is_in(newcomer):
+            leader.change_membership(Change(voters=(newcomer,))).addErrback(again)
 
     def _require_of(self, majority: list[str], holds: Callable[[], bool], otherwise: str, limit_s: float) -> None:
         """
@@ -463,10 +515,9 @@ class Endings:
     def _leads(self, majority: Sequence[str]) -> bool:
         """Return whether a server of the majority leads, or a leader outside it has committed its whole log."""
         nodes = [self._cluster.node(server_id) for server_id in majority]
-        leader = self._cluster.leader()
-        return any(node.raft is not None and node.raft.role.name == "leader" for node in nodes) or (
-            leader is not None and leader.raft is not None and leader.raft.commit_index >= leader.raft.log.last_index
-        )
+        leader = self._leading()
+        has_committed = leader is not None and leader.commit_index >= leader.log.last_index
+        return has_committed or any(node.raft is not None and node.raft.role.name == "leader" for node in nodes)
 
     def _request_until_done(self, majority: Sequence[str], words: tuple[str, ...], done: list[bool]) -> None:
         """
