@@ -32,9 +32,9 @@ _MOVES = {
         "workload registers leases session_clients machines recording operators"
     ),
     ("txraft.testing", "txraft.testing.checks"): (
-        "arrivals>endings endings forgetting>compaction founding>bootstrap history history_truth linearizability models "
-        "machine_truth open_requests partial_truth replays replicas segment_truth session_truth snapshot_truth "
-        "store_truth time_truth"
+        "arrivals>endings endings forgetting>compaction founding>bootstrap history linearizability models replays "
+        "machine_truth history_truth>machine_truth open_requests replicas snapshot_truth partial_truth>snapshot_truth "
+        "store_truth segment_truth>store_truth session_truth>store_truth time_truth"
     ),
     ("txraft.testing.coverage", "txraft.testing.coverage"): "changes>situations snapshots>situations",
     ("txraft.core", "txraft.testing.checks"): "invariants",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -25,7 +25,6 @@ from txraft.interfaces import (
 )
 from txraft.node.settings import NodeSettings
 from txraft.seams import Snapshot
-from txraft.testing.checks.history_truth import Histories
 from txraft.testing.checks.invariants import broken, require
 
 if TYPE_CHECKING:
@@ -40,6 +39,51 @@ the command of entry 7.
 """
 
 START: Position = (0, 0)
+
+
+class Histories:
+    """
+    The steps of all state machines, as a tree of digests. Its root is the empty digest.
+
+    It judges a run in which a disk has gone back to an older copy. Such a loss is beyond Raft. Servers may then commit
+    different entries at one index, and acknowledged writes may be lost. That is excused. But no server may mix two
+    histories, and a running server must not give up what it has applied. These checks go by the digests of `Witness`,
+    and not by the log's own checksums.
+
+    :ivar is_forked: whether a disk has lost what it had stored. From then on, checks that assume one history are off.
+    :ivar has_checksums: false if a disk went back to before checksums began. Then a difference may go unnoticed.
+    """
+
+    def __init__(self) -> None:
+        self.is_forked = False
+        self.has_checksums = True
+        self._parents: dict[bytes, bytes] = {}
+        self._before: dict[bytes, bytes] = {}
+        """The digest before each command, by its index, time and content."""
+
+    def note_step(self, server_id: str, step: bytes, is_command: bool, before: bytes, after: bytes) -> None:
+        """:raises InvariantBroken: another server has applied this command after other steps."""
+        self._parents[after] = before
+        # Two leaders may tell the same time at the same index. They never append the same command then.
+        if is_command:
+            is_same = self._before.setdefault(step, before) == before
+            require(
+                is_same or not (self.is_forked and self.has_checksums), "two histories passed for one", server_id, step
+            )
+
+    def note_restore(self, server_id: str, before: bytes, after: bytes) -> None:
+        """:raises InvariantBroken: a snapshot replaces steps that it doesn't have."""
+        is_kept = not self.is_forked or self.are_one(before, after)
+        require(is_kept, "a snapshot of another history replaced committed entries", server_id)
+
+    def are_one(self, digest: bytes, other: bytes) -> bool:
+        """Return whether one of two histories is the beginning of the other, or is excused from that."""
+        return not self.has_checksums or self._leads_to(digest, other) or self._leads_to(other, digest)
+
+    def _leads_to(self, earlier: bytes, later: bytes) -> bool:
+        while later and later != earlier:
+            later = self._parents[later]
+        return later == earlier
 
 
 class Record:
@@ -73,7 +117,7 @@ class Record:
         """The time of day of each step, with the command or the elapsed time."""
         self._states: dict[Position, bytes] = {}
         self.tables: dict[int, bytes] = {}
-        """Digests of the session table, by log index. See `TrueSessions`."""
+        """Digests of the session table, by log index. See `require_table`."""
 
     @property
     def applied_index(self) -> int:
@@ -103,6 +147,12 @@ class Record:
         if not holds and not self.histories.is_forked:
             with self._judging():
                 broken(what, *facts)
+
+    def require_table(self, index: int, chunks: Iterable[bytes], server_id: str) -> None:
+        """:raises InvariantBroken: a different session table was seen at this index."""
+        digest = hashlib.blake2b(b"".join(chunks), digest_size=16).digest()
+        is_same = self.tables.setdefault(index, digest) == digest
+        self.require(is_same, "two session tables differ at the same index", server_id, index)
 
     def note_snapshot(self, meta: SnapshotMeta) -> bool:
         """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.components import proxyForInterface
 
@@ -12,13 +13,15 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.seams import ILogStore, Recovered
+from txraft.formats import codec
+from txraft.seams import ILogStore, Recovered, Snapshot
+from txraft.storage import segment as layout
+from txraft.storage.segment import SegmentHeader
 from txraft.testing.checks.compaction import Forgetting
 from txraft.testing.checks.invariants import broken
 from txraft.testing.checks.machine_truth import Record
-from txraft.testing.checks.segment_truth import TrueSegments
-from txraft.testing.checks.session_truth import TrueSessions
-from txraft.testing.checks.snapshot_truth import TrueSnapshots
+from txraft.testing.checks.snapshot_truth import KEEP, TrueSnapshots
+from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.server import Server
 
 
@@ -36,10 +39,12 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._last_index = 0
         self._released_index = 0
         self._is_closing = False
-        self._rows = record.rows
+        self._server = server
+        self._record = record
         self.snapshots = TrueSnapshots(store.snapshots, server.server_id, server.disk, record, self._configurations)
-        self._segments = TrueSegments(server.disk, record.require)
-        self._sessions = TrueSessions(server, record)
+        self._segments = TrueSegments(server.disk, record)
+        self._sessions_index = 0
+        """The applied index at which the session table was last checked."""
         self._forgetting = Forgetting(server, self._sizes, record.rows)
 
     def open(self) -> Recovered:
@@ -106,8 +111,90 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
             broken("log entries were dropped, but their files were not released", raft.server_id, base_index)
         kept = self.snapshots.kept()
         self._forgetting.check(raft, kept[0].meta.last_index if kept else 0)
-        self._sessions.check(raft)
+        self._check_sessions(raft)
+
+    def _check_sessions(self, raft: Raft) -> None:
+        """:raises InvariantBroken: the session table differs from an earlier one at the same index."""
+        node = self._server.node
+        # A failed node may have stopped in the middle of a change.
+        if node is None or node.raft is not raft or node.failure is not None or not raft.is_restored:
+            return
+        findings = node.sessions.comparisons.of(node.identity.cluster_id)
+        if raft.applied_index != self._sessions_index and (
+            len(node.sessions) or node.sessions.users.is_used or findings or self._record.tables
+        ):
+            self._sessions_index = raft.applied_index
+            alarms = findings.alarms if findings is not None and self._record.skews is None else None
+            self._record.require(not alarms, "the comparison of replicas has raised an alarm", alarms)
+            # Don't take an image here: after that, sessions are copied on change, and bugs of changing them wouldn't
+            # show.
+            self._record.require_table(raft.applied_index, node.sessions.chunks(), self._server.server_id)
 
     def close(self) -> Deferred[None]:
         self._is_closing = True
         return self._store.close()
+
+
+@attrs.define
+class TrueSegments:
+    """Checks the log segments on one disk after each write and each compaction, by reading the disk directly."""
+
+    _disk: FakeDisk
+    _record: Record
+    _useless: set[Snapshot] = attrs.field(factory=set)
+
+    def _paths(self) -> list[str]:
+        return self._disk.file_names("/data/raft.log.0")
+
+    def _reaches_back_to(self, snapshot: Snapshot) -> bool:
+        """Return whether the log has all entries after this snapshot."""
+        header = SegmentHeader.decode(self._disk.read_file(self._paths()[0]))
+        return header.first_index <= snapshot.meta.last_index + 1 or header.begins_anew
+
+    def opened(self, kept: Sequence[Snapshot]) -> None:
+        """
+        Note the snapshots that a start has found. After a crash, a removed snapshot may be back, without its entries.
+        """
+        self._useless = {snapshot for snapshot in kept if not self._reaches_back_to(snapshot)}
+
+    def written(self) -> None:
+        """Check that no old data follows the record that was just written. Pitfalls D06."""
+        path = self._paths()[-1]
+        offset, data = self._disk.last_write(path)
+        behind = self._disk.read_file(path)[offset + len(data) :]
+        is_empty = behind == bytes(len(behind))
+        self._record.require(is_empty, "a segment has data after its last record", path, offset + len(data))
+
+    def given_up(self, first_index: int, kept: Sequence[Snapshot]) -> None:
+        """
+        Check the segments after the log was compacted up to `first_index`.
+
+        The oldest segment must be the current one, or have an entry that isn't covered. Pitfalls S10. All later
+        segments stay, because the log must have no gap. If a leader replaced entries, a later segment may end at a
+        lower index than the oldest segment.
+
+        The entries after the older snapshot must still be there, in case the newer one is damaged. Pitfalls S11.
+        """
+        covered_index = kept[-1].meta.last_index if kept else 0
+        oldest, *later = self._paths()
+        if later:
+            highest = _highest_index(self._disk.read_file(oldest))
+            is_of_use = highest >= min(first_index, covered_index + 1)
+            facts = (oldest, highest, first_index, covered_index)
+            self._record.require(is_of_use, "a segment was kept although nothing in it is needed", *facts)
+        for snapshot in kept[:KEEP]:
+            is_enough = snapshot in self._useless or self._reaches_back_to(snapshot)
+            self._record.require(is_enough, "entries after the older snapshot were deleted", oldest, snapshot)
+
+
+def _highest_index(data: bytes) -> int:
+    """Return the highest index that was ever written to this segment, or the one before its first."""
+    header = SegmentHeader.decode(data)
+    offset, highest = layout.HEADER_BYTES, header.first_index - 1
+    while (record := layout.decode_record_header(header, data, offset)) is not None and not record.is_seal:
+        payload = layout.decode_payload(header, data, offset, record)
+        assert payload is not None, offset
+        runs, _ = codec.decode_record(payload)
+        highest = max(highest, *(run.last_index for run in runs))
+        offset += layout.extent(record.length)
+    return highest

@@ -367,7 +367,7 @@ class Cluster:
         """
         Give a stopped server a copy of its disk, if that differs in term, vote or last entry. Return whether it did.
 
-        From then on, only the checks of `txraft.testing.checks.history_truth` are made.
+        From then on, only the checks of `Histories` are made.
         """
         server = self.servers[server_id]
         assert server.node is None, f"{server_id} runs"
