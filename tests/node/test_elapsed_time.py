@@ -6,8 +6,8 @@ import pytest
 
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.testing.workloads.leases import LEASE_MS, LeaseMachine
 from txraft.testing.workloads.operators import parse_change
+from txraft.testing.workloads.registers import LEASE_MS, LeaseMachine
 from txraft.testing.world.cluster import Cluster
 
 LEASE_S = LEASE_MS / 1000

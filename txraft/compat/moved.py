@@ -24,12 +24,15 @@ _MOVES = {
         "sorted_sets strings values versions"
     ),
     ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions upkeep",
-    ("txraft.testing", "txraft.testing.world"): "clock cluster disk disk_files forker network server transfers writer",
+    (
+        "txraft.testing",
+        "txraft.testing.world",
+    ): "clock cluster disk disk_files>disk forker network server transfers writer",
     ("txraft.testing", "txraft.testing.faults"): (
         "damage forgeries snapshot_faults>kinds rollbacks>kinds schedule profiles"
     ),
     ("txraft.testing", "txraft.testing.workloads"): (
-        "workload registers leases session_clients machines recording operators"
+        "workload registers leases>registers session_clients machines recording operators"
     ),
     ("txraft.testing", "txraft.testing.checks"): (
         "arrivals>endings endings forgetting>compaction founding>bootstrap history linearizability models replays "

@@ -37,10 +37,9 @@ from txraft.testing.coverage.watch import Coverage
 from txraft.testing.faults.kinds import Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
 from txraft.testing.faults.schedule import KEEPS, Action, draw
-from txraft.testing.workloads.leases import LeaseClients
 from txraft.testing.workloads.machines import MachineWorkload
 from txraft.testing.workloads.operators import KINDS, Operators
-from txraft.testing.workloads.registers import RegisterClients, may_forward
+from txraft.testing.workloads.registers import LeaseClients, RegisterClients, may_forward
 from txraft.testing.workloads.session_clients import SessionClients
 from txraft.testing.workloads.workload import Workload
 from txraft.testing.world.cluster import Cluster

@@ -15,8 +15,7 @@ from txraft.errors import StorageError
 from txraft.storage.snapshots import last_entry_of
 from txraft.testing.checks.invariants import require
 from txraft.testing.world.cluster import Cluster
-from txraft.testing.world.disk import FakeDisk
-from txraft.testing.world.disk_files import SECTOR_BYTES
+from txraft.testing.world.disk import SECTOR_BYTES, FakeDisk
 from txraft.testing.world.server import Server
 
 STATE_FILE = "/data/raft.state"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,7 +12,7 @@ from twisted.python.failure import Failure
 from zope.interface import alsoProvides, implementer
 
 from txraft.errors import OutcomeUnknown
-from txraft.interfaces import IPreparedRestore, IRestoring, IStateMachine
+from txraft.interfaces import IPreparedRestore, IRestoring, IStateMachine, ITimedStateMachine
 from txraft.node import RaftNode
 from txraft.testing.checks.history import Call, HistoryRecorder, Operation
 from txraft.testing.checks.invariants import require
@@ -22,6 +23,7 @@ from txraft.testing.workloads.workload import Outcomes
 KEYS = 80
 """Number of registers. Many, so that each has few operations of unknown outcome, which make checking slow."""
 
+LEASE_MS = 700
 CHUNK_LINES = 50
 """Lines for each chunk of a snapshot. So a snapshot has several chunks, but is still fast to read."""
 
@@ -87,6 +89,49 @@ class _Restoring:
 
     def finish(self) -> None:
         self._machine.restore(self._chunks)
+
+
+@implementer(ITimedStateMachine)
+class LeaseMachine(RegisterMachine):
+    """
+    Registers with leases: each command takes or renews a lease on its key.
+
+    Counts how many leases have ended. All replicas must count the same at each index.
+
+    :ivar leases: when the lease on each key ends, in elapsed time; in the order of their ends.
+    """
+
+    def __init__(self, values_written: dict[int, bytes] | None = None) -> None:
+        super().__init__(values_written)
+        self.elapsed_ms = 0
+        self.leases: dict[str, int] = {}
+        self.ended = 0
+
+    @property
+    def next_timer_ms(self) -> int | None:
+        return next(iter(self.leases.values()), None)
+
+    def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
+        """End the leases that are due."""
+        require(elapsed_ms > self.elapsed_ms, "elapsed time goes back", index, elapsed_ms, self.elapsed_ms)
+        self.elapsed_ms = elapsed_ms
+        while (due_ms := self.next_timer_ms) is not None and due_ms <= elapsed_ms:
+            del self.leases[next(iter(self.leases))]
+            self.ended += 1
+
+    def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[tuple[bool, int]]:
+        for command in commands:
+            key = command.split(b" ")[1].decode()
+            self.leases.pop(key, None)
+            self.leases[key] = self.elapsed_ms + LEASE_MS
+        return super().apply(first_index, commands, time_ms)
+
+    def snapshot(self) -> Sequence[bytes]:
+        return [json.dumps([self.elapsed_ms, self.leases, self.ended]).encode(), *super().snapshot()]
+
+    def restore(self, chunks: Sequence[bytes]) -> None:
+        self.elapsed_ms, self.leases, self.ended = json.loads(chunks[0])
+        super().restore(chunks[1:])
 
 
 def may_forward(kind: str, name: str) -> bool:
@@ -206,6 +251,12 @@ class RegisterClients:
             return False
 
         return outcome.addCallbacks(answered, failed)
+
+
+class LeaseClients(RegisterClients):
+    """Clients of `LeaseMachine`."""
+
+    machine_type = LeaseMachine
 
 
 class _RegisterInLogOrder:
