@@ -131,7 +131,7 @@ class Record:
 
     def note_state(self, position: Position, chunks: Sequence[bytes]) -> bool:
         """Record a state. Return False if another server had a different state at this position."""
-        digest = _digest(chunks)
+        digest = digest_of(chunks)
         return self._states.setdefault(position, digest) == digest
 
     def received_bytes(self, server_ids: Sequence[str]) -> int:
@@ -174,7 +174,7 @@ class Record:
         """Return whether a new machine has this state after all steps up to `position`."""
         if position not in self._replays:
             self._replays[position] = self._replay(position)
-        return self._replays[position] == _digest(chunks)
+        return self._replays[position] == digest_of(chunks)
 
     def _replay(self, position: Position) -> bytes:
         """Return the state's digest. This continues from the last replay if possible."""
@@ -188,7 +188,7 @@ class Record:
             elif is_timed:
                 self._replaying.advance(at[0], time_ms, what)
         self._replayed = position
-        return _digest(self._replaying.snapshot())
+        return digest_of(self._replaying.snapshot())
 
 
 def decoded(position: bytes) -> Position:
@@ -197,7 +197,8 @@ def decoded(position: bytes) -> Position:
     return index, part
 
 
-def _digest(chunks: Sequence[bytes]) -> bytes:
+def digest_of(chunks: Sequence[bytes]) -> bytes:
+    """Return a digest of a snapshot. It also depends on how the bytes are divided into chunks."""
     return hashlib.blake2b(b"".join(b"%d %b" % (len(chunk), chunk) for chunk in chunks), digest_size=16).digest()
 
 
@@ -280,7 +281,7 @@ class Witness:
         if self.snapshot_way is SnapshotWay.FORK:
             progress(1 << 30)
         own: Any = IComparedMachine(self._machine, None)
-        parts = {**own.digest(progress)} if own is not None else {"snapshot": _digest(self._machine.snapshot())}
+        parts = {**own.digest(progress)} if own is not None else {"snapshot": digest_of(self._machine.snapshot())}
         return parts | {"skew": (self._record.skews or {}).get(self._server_id, b"")}
 
     def snapshot(self) -> Sequence[bytes]:

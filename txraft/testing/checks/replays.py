@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import hashlib
 import json
 import os
 import random
@@ -24,7 +23,7 @@ import attrs
 import msgspec
 
 from txraft.interfaces import IPreparedRestore
-from txraft.testing.checks.machine_truth import START, Position
+from txraft.testing.checks.machine_truth import START, Position, digest_of
 from txraft.testing.checks.replicas import (
     Chronicle,
     Chunks,
@@ -69,14 +68,6 @@ class Difference:
     question: int = 0
 
 
-def digest_of(chunks: Chunks) -> str:
-    """Return a digest of a snapshot. It also depends on how the bytes are divided into chunks."""
-    digest = hashlib.blake2b(digest_size=16)
-    for chunk in chunks:
-        digest.update(b"%d " % len(chunk) + chunk)
-    return digest.hexdigest()
-
-
 def steps_of(chronicle: Chronicle) -> list[Step]:
     """Return everything in a chronicle as steps, in order, from `START`."""
     asked: dict[Position, list[tuple[bytes, str]]] = {}
@@ -84,7 +75,7 @@ def steps_of(chronicle: Chronicle) -> list[Step]:
         asked.setdefault(question.position, []).append((question.request, question.answer))
     steps = [Step(START, 0, b"", "", "", tuple(asked.get(START, ())))]
     for at, entry in sorted(chronicle.entries.items()):
-        digest = "" if entry.chunks is None else digest_of(entry.chunks)
+        digest = "" if entry.chunks is None else digest_of(entry.chunks).hex()
         steps.append(Step(at, entry.time_ms, entry.what, entry.result, digest, tuple(asked.get(at, ()))))
     return steps
 
@@ -111,7 +102,7 @@ def _carry_out(machine: Any, step: Step) -> Difference | None:
             return Difference(step.position, "result", show(result))
     if step.digest:
         chunks = take_snapshot(machine)
-        if digest_of(chunks) != step.digest:
+        if digest_of(chunks).hex() != step.digest:
             return Difference(step.position, "state", chunks=chunks)
     for number, (request, expected) in enumerate(step.questions):
         answer = show(ask(machine, request))
@@ -133,7 +124,7 @@ def require_none(difference: Difference | None, chronicle: Chronicle, replica: s
     if difference.what == "answer":
         asked = [question for question in chronicle.questions if question.position == difference.position]
         chronicle.fail_answer(asked[difference.question], replica, difference.found)
-    chronicle.fail("result", difference.position, replica, difference.found)
+    chronicle.fail_result(difference.position, replica, difference.found)
 
 
 def check_restore(make: Callable[[], Any], chronicle: Chronicle, rng: random.Random) -> None:

@@ -12,7 +12,7 @@ import random
 import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
-from typing import Any
+from typing import Any, NoReturn
 
 import attrs
 from zope.interface import alsoProvides, implementer
@@ -39,6 +39,7 @@ Snapshots that aren't small are only compared at some indexes.
 Every replica takes one, and so does every replay. With a state that grows, a run would take quadratic time otherwise.
 """
 
+_BATCHES_HINT = "\n  (each replica got the commands in other batches, which must not change the results)"
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 Chunks = tuple[bytes, ...]
@@ -182,6 +183,7 @@ class Chronicle:
         self.splits = splits
         self.entries: dict[Position, Entry] = {}
         self.questions: list[Question] = []
+        self._hint = _BATCHES_HINT if splits else ""
         self._stride = 1
         self._is_due: dict[int, bool] = {}
 
@@ -189,7 +191,7 @@ class Chronicle:
         """:raises StateDiverged: another replica returned a different result."""
         entry = self.entries.setdefault(position, Entry(what, time_ms, result, replica))
         if entry.result != result:
-            self.fail("result", position, replica, result)
+            self.fail_result(position, replica, result)
 
     def wants_snapshot(self, index: int) -> bool:
         """Return whether snapshots are compared at this index. This is the same for all replicas."""
@@ -204,65 +206,40 @@ class Chronicle:
         elif entry.chunks != chunks:
             self.fail_state(position, replica, chunks)
 
-    def fail(self, what: str, position: Position, replica: str, found: str) -> None:
-        """
-        Report a difference from the first replica in this step.
-
-        :raises StateDiverged: always.
-        """
+    def fail_result(self, position: Position, replica: str, found: str) -> NoReturn:
+        """:raises StateDiverged: always. This replica's result in a step differs from the first replica's."""
         entry = self.entries[position]
-        raise StateDiverged(
-            f"two replicas differ in a {what}: {describe(position[0], entry.what)} gave\n"
-            f"  {cut(entry.result)} on {entry.replica}\n  {cut(found)} on {replica}{self._hint}",
-            position[0],
-            _command(entry),
-            (entry.replica, replica),
+        what = (
+            f"a result: {describe(position[0], entry.what)} gave\n"
+            f"  {cut(entry.result)} on {entry.replica}\n  {cut(found)} on {replica}{self._hint}"
         )
+        self._fail(what, position, entry.replica, replica)
 
-    @property
-    def _hint(self) -> str:
-        return (
-            "\n  (each replica got the commands in other batches, which must not change the results)"
-            if self.splits
-            else ""
-        )
-
-    def fail_state(self, position: Position, replica: str, chunks: Chunks) -> None:
-        """
-        Report that the snapshots after this step differ.
-
-        :raises StateDiverged: always.
-        """
+    def fail_state(self, position: Position, replica: str, chunks: Chunks) -> NoReturn:
+        """:raises StateDiverged: always. The snapshots after this step differ."""
         entry = self.entries[position]
         assert entry.chunks is not None
         place, expected, found = where_they_differ(entry.chunks, chunks)
-        raise StateDiverged(
-            f"two replicas differ in their state: after {describe(position[0], entry.what)} their snapshots first "
-            f"differ at {place}\n  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}{self._hint}",
-            position[0],
-            _command(entry),
-            (entry.replica_of_chunks, replica),
+        what = (
+            f"their state: after {describe(position[0], entry.what)} their snapshots first differ at {place}\n"
+            f"  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}{self._hint}"
         )
+        self._fail(what, position, entry.replica_of_chunks, replica)
 
-    def fail_answer(self, question: Question, replica: str, found: str) -> None:
-        """
-        Report that a replica gave a different answer to the same query in the same state.
-
-        :raises StateDiverged: always.
-        """
-        entry, index = self.entries.get(question.position), question.position[0]
-        after = f"after {describe(index, entry.what)}" if entry else "before the first command"
-        raise StateDiverged(
-            f"two replicas differ in an answer: query {cut(question.request)} {after} gave\n"
-            f"  {cut(question.answer)} on {question.replica}\n  {cut(found)} on {replica}",
-            index,
-            _command(entry),
-            (question.replica, replica),
+    def fail_answer(self, question: Question, replica: str, found: str) -> NoReturn:
+        """:raises StateDiverged: always. A replica gave a different answer to the same query in the same state."""
+        entry = self.entries.get(question.position)
+        after = f"after {describe(question.position[0], entry.what)}" if entry else "before the first command"
+        what = (
+            f"an answer: query {cut(question.request)} {after} gave\n"
+            f"  {cut(question.answer)} on {question.replica}\n  {cut(found)} on {replica}"
         )
+        self._fail(what, question.position, question.replica, replica)
 
-
-def _command(entry: Entry | None) -> bytes:
-    return entry.what if entry and isinstance(entry.what, bytes) else b""
+    def _fail(self, what: str, position: Position, first: str, other: str) -> NoReturn:
+        entry = self.entries.get(position)
+        command = entry.what if entry and isinstance(entry.what, bytes) else b""
+        raise StateDiverged(f"two replicas differ in {what}", position[0], command, (first, other))
 
 
 @attrs.frozen
@@ -341,7 +318,6 @@ class Replica:
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`."""
         due_ms: int | None = self.machine.next_timer_ms
         return due_ms
 
