@@ -22,7 +22,7 @@ from txraft.core.messages import (
     TimeoutNow,
 )
 from txraft.core.progress import ReplicationState
-from txraft.testing.coverage.step import Step
+from txraft.testing.coverage.step import ProgressBefore, Step
 
 ROLES = ("follower", "pre-candidate", "candidate", "leader")
 
@@ -76,6 +76,7 @@ OUTCOMES = {
 }
 """All possible outcomes, by message."""
 
+_OF_A_FOLLOWER, _OF_A_LEADER = OUTCOMES["AppendEntries"][4:], OUTCOMES["AppendEntriesResponse"][4:]
 _NOT_ASKED = "the server hasn't asked for such a vote"
 _LEADS = "a leader counts as a live leader, and its log is up to date"
 _OWN_VOTE = "the server has voted for itself in this term, which is checked first"
@@ -89,18 +90,13 @@ IMPOSSIBLE: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {
     ("follower", "PreVoteResponse"): {_NOT_ASKED: ("of another round", *_COUNTED)},
     ("follower", "RequestVoteResponse"): {_NOT_ASKED: _COUNTED},
     ("follower", "AppendEntries"): {"the server is already a follower": ("from the one elected",)},
-    ("follower", "AppendEntriesResponse"): {_LED_BY_NOBODY: OUTCOMES["AppendEntriesResponse"][4:]},
+    ("follower", "AppendEntriesResponse"): {_LED_BY_NOBODY: _OF_A_LEADER},
     ("pre-candidate", "PreVote"): {_NO_LEADER: (_LEADER_IS_ALIVE,)},
     ("pre-candidate", "PreVoteResponse"): {"the server is waiting for these answers": ("ignored",)},
-    ("pre-candidate", "RequestVote"): {
-        _NO_LEADER: (_IGNORED, _TOLD, "refused: the term has a leader"),
-    },
+    ("pre-candidate", "RequestVote"): {_NO_LEADER: (_IGNORED, _TOLD, "refused: the term has a leader")},
     ("pre-candidate", "RequestVoteResponse"): {_NO_LEADER: (_IGNORED,), _NOT_ASKED: _COUNTED},
-    ("pre-candidate", "AppendEntries"): {_NO_LEADER: (_IGNORED,), _FOLLOWS: OUTCOMES["AppendEntries"][4:]},
-    ("pre-candidate", "AppendEntriesResponse"): {
-        _NO_LEADER: (_IGNORED,),
-        _LED_BY_NOBODY: OUTCOMES["AppendEntriesResponse"][4:],
-    },
+    ("pre-candidate", "AppendEntries"): {_NO_LEADER: (_IGNORED,), _FOLLOWS: _OF_A_FOLLOWER},
+    ("pre-candidate", "AppendEntriesResponse"): {_NO_LEADER: (_IGNORED,), _LED_BY_NOBODY: _OF_A_LEADER},
     ("candidate", "PreVote"): {_NO_LEADER: (_LEADER_IS_ALIVE,)},
     ("candidate", "PreVoteResponse"): {_NOT_ASKED: ("of another round", *_COUNTED)},
     ("candidate", "RequestVote"): {
@@ -111,11 +107,8 @@ IMPOSSIBLE: dict[tuple[str, str], dict[str, tuple[str, ...]]] = {
         _NO_LEADER: (_IGNORED,),
         "the server is waiting for these answers": ("ignored",),
     },
-    ("candidate", "AppendEntries"): {_NO_LEADER: (_IGNORED,), _FOLLOWS: OUTCOMES["AppendEntries"][4:]},
-    ("candidate", "AppendEntriesResponse"): {
-        _NO_LEADER: (_IGNORED,),
-        _LED_BY_NOBODY: OUTCOMES["AppendEntriesResponse"][4:],
-    },
+    ("candidate", "AppendEntries"): {_NO_LEADER: (_IGNORED,), _FOLLOWS: _OF_A_FOLLOWER},
+    ("candidate", "AppendEntriesResponse"): {_NO_LEADER: (_IGNORED,), _LED_BY_NOBODY: _OF_A_LEADER},
     ("leader", "PreVote"): {_LEADS: ("granted", _LOG_IS_BEHIND, _NO_PROMISE)},
     ("leader", "PreVoteResponse"): {_NOT_ASKED: ("of another round", *_COUNTED)},
     ("leader", "RequestVote"): {
@@ -168,7 +161,7 @@ def cells_of(step: Step) -> list[str]:
         is_told = isinstance(step.message, RequestVote) and step.message.told_by_leader and step.heard_leader
         names = [_BY_NAMES[step.role.name, message, _TOLD if is_told else "term raised"]]
         if message in ("RequestVote", "AppendEntries"):
-            names.append(_BY_NAMES["follower", message, _OUTCOME_OF[message](step)])
+            names.append(_BY_NAMES["follower", message, _of_handled(step)])
         return names
     outcome = _outcome(step, message)
     if outcome == _IGNORED and step.role.name in ("pre-candidate", "candidate"):
@@ -186,12 +179,31 @@ def _outcome(step: Step, message: str) -> str:
         return _IGNORED
     if message == "AppendEntries" and step.raft.leader_id is None:
         return _IGNORED
-    return _OUTCOME_OF[message](step)
+    return _of_handled(step)
 
 
-def _of_pre_vote(step: Step) -> str:
-    message = step.message
-    assert isinstance(message, PreVote)
+def _of_handled(step: Step) -> str:
+    """Return the outcome of a message that wasn't dropped because of its term."""
+    match message := step.message:
+        case PreVote():
+            return _of_pre_vote(step, message)
+        case PreVoteResponse() if step.role.name == "pre-candidate":
+            return _of_vote(step) if message.round == step.raft.pre_vote_round else "of another round"
+        case RequestVote():
+            return _of_request_vote(step, message)
+        case RequestVoteResponse() if step.role.name == "candidate":
+            return _of_vote(step)
+        case AppendEntries():
+            return _of_append_entries(step, message)
+        case AppendEntriesResponse() if step.progress is not None:
+            return _of_append_entries_response(step, message, step.progress)
+        case TimeoutNow() if step.raft.role is not step.role:
+            return "stands" if step.leader_id == step.sender else "campaigns although its leader did not ask"
+        case _:
+            return "ignored"
+
+
+def _of_pre_vote(step: Step, message: PreVote) -> str:
     if any(isinstance(answer, PreVoteResponse) and answer.granted for answer in step.answers):
         return "granted"
     if message.term <= step.term:
@@ -215,26 +227,13 @@ def _of_refused_log(step: Step, message: PreVote | RequestVote) -> str:
     return _LOG_IS_BEHIND if is_behind or not step.raft.has_vote else "refused without a reason"
 
 
-def _of_pre_vote_response(step: Step) -> str:
-    message = step.message
-    assert isinstance(message, PreVoteResponse)
-    if step.role.name != "pre-candidate":
-        return "ignored"
-    return _of_vote(step) if message.round == step.raft.pre_vote_round else "of another round"
-
-
-def _of_request_vote_response(step: Step) -> str:
-    return _of_vote(step) if step.role.name == "candidate" else "ignored"
-
-
 def _of_vote(step: Step) -> str:
     if step.raft.role is not step.role:
         return "lost" if isinstance(step.raft.role, Follower) else "won"
     return "repeated" if step.has_voted else "counted"
 
 
-def _of_request_vote(step: Step) -> str:
-    assert isinstance(step.message, RequestVote)
+def _of_request_vote(step: Step, message: RequestVote) -> str:
     voted_for, leader_id = (None, None) if step.has_raised_term else (step.voted_for, step.leader_id)
     if any(isinstance(answer, RequestVoteResponse) and answer.granted for answer in step.answers):
         return "granted again" if voted_for == step.sender else "granted"
@@ -242,12 +241,11 @@ def _of_request_vote(step: Step) -> str:
         return "refused: the vote is given"
     if voted_for is None and leader_id is not None:
         return "refused: the term has a leader"
-    return _of_refused_log(step, step.message)
+    return _of_refused_log(step, message)
 
 
-def _of_append_entries(step: Step) -> str:
-    message, log = step.message, step.raft.log
-    assert isinstance(message, AppendEntries)
+def _of_append_entries(step: Step, message: AppendEntries) -> str:
+    log = step.raft.log
     if step.role.name != "follower" and not step.has_raised_term:
         return "from the one elected"
     if step.has_refused:
@@ -260,11 +258,7 @@ def _of_append_entries(step: Step) -> str:
     return "had it already" if message.entries else "heartbeat"
 
 
-def _of_append_entries_response(step: Step) -> str:
-    message, before = step.message, step.progress
-    assert isinstance(message, AppendEntriesResponse)
-    if before is None:
-        return "ignored"
+def _of_append_entries_response(step: Step, message: AppendEntriesResponse, before: ProgressBefore) -> str:
     now = before.now
     if message.refused:
         has_begun_probing = now.state is ReplicationState.PROBE and not before.is_probing
@@ -274,21 +268,3 @@ def _of_append_entries_response(step: Step) -> str:
     if now.match_index > before.match_index:
         return "matched"
     return "confirmed a round" if now.confirmed_round > before.confirmed_round else "nothing new"
-
-
-def _of_timeout_now(step: Step) -> str:
-    assert isinstance(step.message, TimeoutNow)
-    if step.raft.role is step.role:
-        return "ignored"
-    return "stands" if step.leader_id == step.sender else "campaigns although its leader did not ask"
-
-
-_OUTCOME_OF = {
-    "PreVote": _of_pre_vote,
-    "PreVoteResponse": _of_pre_vote_response,
-    "RequestVote": _of_request_vote,
-    "RequestVoteResponse": _of_request_vote_response,
-    "AppendEntries": _of_append_entries,
-    "AppendEntriesResponse": _of_append_entries_response,
-    "TimeoutNow": _of_timeout_now,
-}
