@@ -147,7 +147,7 @@ def test_a_restore_in_one_step_is_found():
     cluster, server_id = working()
     server = cluster.servers[server_id]
     server.machine, server.chunk_seconds = RegisterMachine(), 0.01
-    restoring = Witness(server, cluster.record, cluster._judging, SnapshotWay.FORK).restoring()
+    restoring = Witness(server, cluster.record, SnapshotWay.FORK).restoring()
     restoring.add(b"one")
     with pytest.raises(InvariantBroken, match="blocked a server for too long"):
         restoring.add(b"another")

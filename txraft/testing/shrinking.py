@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from txraft.testing.faults.schedule import Action, parse_schedule
@@ -37,15 +37,12 @@ def kind_of(why: str) -> str:
     return f"{name}: {text.split(':')[0].splitlines()[0] if text else ''}"
 
 
-def shrink(
-    options: Options, schedule: Sequence[Action], on_progress: Callable[[int], None] = lambda length: None
-) -> list[Action]:
+def shrink(options: Options, schedule: Sequence[Action]) -> list[Action]:
     """
     Return a shorter schedule that fails in the same way, and needs each of its actions.
 
     This takes some hundreds of runs.
 
-    :param on_progress: called with the length of each shorter schedule.
     :raises ValueError: the schedule doesn't fail.
     """
     failure = failure_of(options, schedule)
@@ -58,7 +55,6 @@ def shrink(
             candidate = kept[:start] + kept[start + size :]
             if failure_of(options, candidate) == failure:
                 kept, parts = candidate, max(2, parts - 1)
-                on_progress(len(kept))
                 break
         else:
             if size == 1:

@@ -266,7 +266,8 @@ class Simulation:
             self._open.check()
             self._trace(str(action).encode())
             if action.kind == "client":
-                self._do_client(*action.words)
+                if (node := self._asked_node(action.words[0])) is not None:
+                    self._ask(node, action.words[1:], lambda _: None)
             elif action.kind in KINDS:
                 self._do_operator(action.kind, *action.words)
             else:
@@ -331,11 +332,6 @@ class Simulation:
             digest=self._digest.hexdigest(),
             is_undecided=is_undecided,
         )
-
-    def _do_client(self, where: str, *words: str) -> None:
-        node = self._asked_node(where)
-        if node is not None:
-            self._ask(node, words, lambda _: None)
 
     def _do_operator(self, kind: str, where: str, *words: str) -> None:
         """Send an operator's request. It counts as a fault, because it comes at any time."""

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import attrs
 from zope.interface import alsoProvides, implementer
 
 from txraft.core.snapshot import SnapshotMeta
@@ -104,7 +105,7 @@ class Record:
         self.skews: dict[str, bytes] | None = None
         self.histories = Histories()
         self._new_machine = new_machine
-        self._judging = judging
+        self.judging = judging
         self._replaying: Any = None
         self._replayed = START
         self._replays: dict[Position, bytes] = {}
@@ -145,7 +146,7 @@ class Record:
         :raises InvariantBroken: `holds` is false. The run ends even if a server catches this.
         """
         if not holds and not self.histories.is_forked:
-            with self._judging():
+            with self.judging():
                 broken(what, *facts)
 
     def require_table(self, index: int, chunks: Iterable[bytes], server_id: str) -> None:
@@ -217,19 +218,12 @@ class Witness:
 
     digest_method = "simulated"
 
-    def __init__(
-        self,
-        server: Server,
-        record: Record,
-        judging: Callable[[], AbstractContextManager[None]],
-        snapshot_way: SnapshotWay,
-    ) -> None:
+    def __init__(self, server: Server, record: Record, snapshot_way: SnapshotWay) -> None:
         self.snapshot_way = snapshot_way
         self._server = server
         self.position = START
         self._machine = server.machine
         self._is_timed = ITimedStateMachine.providedBy(server.machine)
-        self._judging = judging
         self._server_id = server.server_id
         self._record = record
         self.history = b""
@@ -247,7 +241,7 @@ class Witness:
         for index, command in enumerate(commands, first_index):
             self._note((index, 1), time_ms, command)
         self._server.be_busy(self._server.apply_seconds)
-        with self._judging():
+        with self._record.judging():
             results: Sequence[object] = self._machine.apply(first_index, commands, time_ms)
         return results
 
@@ -255,7 +249,7 @@ class Witness:
         text = what if isinstance(what, bytes) else b"%d" % what
         step = b"%d %d %d %d " % (*position, time_ms, len(text)) + text
         before, self.history = self.history, hashlib.blake2b(self.history + step, digest_size=16).digest()
-        with self._judging():
+        with self._record.judging():
             self._record.histories.note_step(self._server_id, step, isinstance(what, bytes), before, self.history)
         is_same = self._record.note(position, time_ms, what, self.history)
         self._record.require(position > self.position, "applied twice", self._server_id, position, self.position)
@@ -269,11 +263,11 @@ class Witness:
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         self._note((index, 0), time_ms, elapsed_ms)
         if self._is_timed:
-            with self._judging():
+            with self._record.judging():
                 self._machine.advance(index, time_ms, elapsed_ms)
 
     def query(self, request: bytes) -> object:
-        with self._judging():
+        with self._record.judging():
             return self._machine.query(request)
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
@@ -290,14 +284,14 @@ class Witness:
         return self._state()
 
     def _state(self) -> list[bytes]:
-        with self._judging():
+        with self._record.judging():
             chunks: Sequence[bytes] = self._machine.snapshot()
             self._check_state(chunks)
         return [b"%d %d" % self.position, self.history, *chunks]
 
     def image(self) -> Iterator[bytes]:
         """Take the snapshot now, so that later changes don't show. Each chunk takes simulated time when it is read."""
-        chunks, slices = self._state(), self.slices()
+        chunks, slices = self._state(), Slices(self._server, self._record)
 
         def in_time() -> Iterator[bytes]:
             for chunk in chunks:
@@ -306,22 +300,18 @@ class Witness:
 
         return in_time()
 
-    def slices(self) -> Slices:
-        """Return a new time account, for one snapshot that is taken or restored."""
-        return Slices(self._server, self._record)
-
     def restore(self, chunks: Sequence[bytes]) -> None:
         position, digest, *state = chunks
         self.restored(position, digest, lambda: self._machine.restore(state))
 
     def restoring(self) -> _Restoring:
         """See `IPreparedRestore`. Only for machines that provide it."""
-        return _Restoring(self, self._machine.restoring())
+        return _Restoring(self, self._machine.restoring(), Slices(self._server, self._record))
 
     def restored(self, encoded: bytes, digest: bytes, restore: Callable[[], None]) -> None:
         """Check a snapshot, and call `restore` to load it into the machine."""
         position = decoded(encoded)
-        with self._judging():
+        with self._record.judging():
             node = self._server.node
             is_rebuilt = node is not None and node.replicas.rebuild_index > 0
             if node is not None and self._record.skews:
@@ -344,7 +334,7 @@ class Witness:
 
     def check(self) -> None:
         """Check that the machine has the same state as a new one that applied the whole log."""
-        with self._judging():
+        with self._record.judging():
             chunks = self._machine.snapshot()
             is_replayed = self._record.is_replayed(self.position, chunks)
             require(is_replayed, "the state differs from a replay of the log", self._server_id, self.position)
@@ -375,14 +365,14 @@ class Slices:
 
 
 @implementer(IRestoring)
+@attrs.define
 class _Restoring:
     """Of a witness, and of its machine, which is given all but the first two chunks."""
 
-    def __init__(self, witness: Witness, restoring: Any) -> None:
-        self._witness = witness
-        self._restoring = restoring
-        self._head: list[bytes] = []
-        self._slices = witness.slices()
+    _witness: Witness
+    _restoring: Any
+    _slices: Slices
+    _head: list[bytes] = attrs.field(factory=list)
 
     def add(self, chunk: bytes) -> None:
         self._slices.spend()

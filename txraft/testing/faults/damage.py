@@ -132,7 +132,8 @@ class Damage:
         With an empty disk, a new server may be added, and a list of one may bootstrap. `lose_disk` does that.
         """
         cluster = self._cluster
-        if self._begins_alone(server_id) or not cluster.is_named(server_id):
+        would_bootstrap_alone = cluster.listed(server_id) == (server_id,)
+        if would_bootstrap_alone or not cluster.is_named(server_id):
             return None
         self._down(server_id)
         cluster.put_in(server_id, FakeDisk(random.Random(self._rng.getrandbits(64))))
@@ -150,10 +151,6 @@ class Damage:
         self._cluster.servers[server_id].is_renewed = self._rng.random() < 0.5
         self.lose_disk(server_id)
         return "renewed"
-
-    def _begins_alone(self, server_id: str) -> bool:
-        """Return whether this server would bootstrap a cluster alone if its disk were empty."""
-        return self._cluster.listed(server_id) == (server_id,)
 
     def join_wrong_cluster(self, server_id: str) -> str | None:
         """Start a server with the disk of another cluster."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
@@ -39,15 +40,13 @@ class Operators:
         :param words: for `change`, see `parse_change`. For `transfer`, the id of the new leader.
         """
         if kind == "transfer":
-            asked = node.transfer_leadership(words[0])
-            return asked.addCallbacks(self._done(kind), self._failed(kind))
+            return self._count(kind, node.transfer_leadership(words[0]))
         change = parse_change(words)
-        if node.raft is not None and _misleads(node.raft, change):
-            return succeed(False)
         if node.raft is not None:
+            if _misleads(node.raft, change):
+                return succeed(False)
             self.rows.update(_rows(node.raft, change))
-        asked = node.change_membership(change).addCallback(self._check_made, node, change)
-        return asked.addCallbacks(self._done(kind), self._failed(kind))
+        return self._count(kind, node.change_membership(change).addCallback(self._check_made, node, change))
 
     def _check_made(self, membership: Membership, node: RaftNode, change: Change) -> Membership:
         check_made(membership, node, change)
@@ -55,21 +54,18 @@ class Operators:
             self.rows.add("M19")
         return membership
 
-    def _done(self, kind: str) -> Callable[[object], bool]:
+    def _count(self, kind: str, asked: Deferred[Any]) -> Deferred[bool]:
         def done(_: object) -> bool:
             self.outcomes.counts[f"{kind}: done"] += 1
             return True
 
-        return done
-
-    def _failed(self, kind: str) -> Callable[[Failure], bool]:
         def failed(failure: Failure) -> bool:
             self.outcomes.failed(failure, f"{kind}: ")
             if isinstance(failure.value, ChangeFailed):
                 self.rows.add("M13" if kind == "change" else "E17")
             return False
 
-        return failed
+        return asked.addCallbacks(done, failed)
 
 
 def check_made(membership: Membership, node: RaftNode, change: Change) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import attrs
@@ -135,19 +136,16 @@ class _Client:
         # Count all copies first, because a refusal can come at once while other copies are still to be sent.
         command.attempts += copies
         for _ in range(copies):
-            outcome = self._attempt(node, command)
+            lowest = min([command.sequence, *self._unanswered])
+            proposed = node.propose_in_session(command.session_id, command.sequence, command.command, lowest)
+            outcome = proposed.addCallbacks(partial(self._answered, command), partial(self._failed, command))
         return outcome
-
-    def _attempt(self, node: RaftNode, command: _Command) -> Deferred[bool]:
-        lowest = min([command.sequence, *self._unanswered])
-        outcome = node.propose_in_session(command.session_id, command.sequence, command.command, lowest)
-        return outcome.addCallbacks(self._answered, self._failed, callbackArgs=(command,), errbackArgs=(command,))
 
     def _forget(self, command: _Command) -> None:
         if command.session_id == self._session_id:
             self._unanswered.pop(command.sequence, None)
 
-    def _answered(self, answer: Any, command: _Command) -> bool:
+    def _answered(self, command: _Command, answer: Any) -> bool:
         command.attempts -= 1
         if command.answer is not None:
             self._require(answer == command.answer, command, f"answered {command.answer}, and then {answer}")
@@ -161,7 +159,7 @@ class _Client:
         command.call.returned(answer[0])
         return True
 
-    def _failed(self, failure: Failure, command: _Command) -> bool:
+    def _failed(self, command: _Command, failure: Failure) -> bool:
         command.attempts -= 1
         self._clients.outcomes.failed(failure)
         command.is_unknown |= failure.check(OutcomeUnknown) is not None

@@ -140,7 +140,7 @@ class Cluster:
         store = TrueStore(self._store(server, server.disk, server.writer, server.snapshot_writer), server, self.record)
         # Its own random numbers, so that more draws here don't change the rest of the run.
         rng = random.Random(f"snapshots {server.server_id} {self.events}")
-        server.witness = Witness(server, self.record, self._judging, rng.choice(list(SnapshotWay)))
+        server.witness = Witness(server, self.record, rng.choice(list(SnapshotWay)))
         node = RaftNode(
             self._node_settings(server),
             store,

@@ -95,7 +95,7 @@ class Network:
         self.starts = itertools.count(1)
         """An id for each process."""
         self.trace: Callable[[bytes], None] = lambda line: None
-        self._clock = clock
+        self.clock = clock
         self._rng = rng
         self.addresses: dict[str, str] = {}
         """Addresses by server id, for servers whose address isn't their id. Frames to other addresses are lost."""
@@ -144,7 +144,7 @@ class Network:
 
     def attach(self, transport: SimulatedTransport) -> None:
         self._receivers[transport.server_id] = transport
-        self._clock.callLater(CONNECT_S, self._connect, transport)
+        self.clock.callLater(CONNECT_S, self._connect, transport)
 
     def _connect(self, transport: SimulatedTransport) -> None:
         """Connect a new process to all others. If that fails, the next frame on the link completes the handshake."""
@@ -160,7 +160,7 @@ class Network:
             if server_id != transport.server_id:
                 self.reached(transport, server_id)
         if transport.is_wishing:
-            self._clock.callLater(REDIAL_S, self._redial, transport)
+            self.clock.callLater(REDIAL_S, self._redial, transport)
 
     def other_end(self, sender_id: str, receiver_id: str) -> SimulatedTransport | None:
         """Return the receiver's process, or None if it is down or a direction of the link is cut."""
@@ -173,20 +173,11 @@ class Network:
     def detach(self, transport: SimulatedTransport) -> None:
         if self.is_attached(transport):
             del self._receivers[transport.server_id]
-            self._break_off(transport)
-
-    def _break_off(self, transport: SimulatedTransport) -> None:
-        for transfer in list(self.transfers):
-            if transfer.involves(transport):
-                transfer.break_off()
+            for transfer in list(self.transfers):
+                if transfer.involves(transport):
+                    transfer.break_off()
 
     # -- for snapshots
-
-    def now(self) -> float:
-        return self._clock.now
-
-    def later(self, seconds: float, do: Callable[[], None]) -> None:
-        self._clock.callLater(seconds, do)
 
     def delay(self) -> float:
         """Return a random delay for a message that isn't late, in seconds."""
@@ -219,7 +210,7 @@ class Network:
             self._send_delayed(sender, receiver, payload)
 
     def _send_delayed(self, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
-        faults, rng, now = self.faults, self._rng, self._clock.now
+        faults, rng, now = self.faults, self._rng, self.clock.now
         longest_s = faults.max_delay_s
         if rng.random() < faults.late:
             self.harmed["frame late"] += 1
@@ -231,7 +222,7 @@ class Network:
         self._send(arrival - now, sender, receiver, payload)
 
     def _send(self, delay_s: float, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
-        self._clock.schedule(delay_s, self._deliver, (self._resets, sender, receiver, payload), {})
+        self.clock.schedule(delay_s, self._deliver, (self._resets, sender, receiver, payload), {})
 
     def reset(self) -> None:
         """Reset every connection. Messages in transit are lost, and each pair needs a new handshake."""

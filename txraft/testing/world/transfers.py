@@ -65,21 +65,17 @@ class SimulatedTransfer:
         self.receiver_id = receiver_id
         self.snapshot = snapshot
         self._reader = reader
-        self._is_over = False
-        self._progress_at = network.now()
-        self._connection = self._connect()
-
-    @property
-    def is_wanted(self) -> bool:
+        self.is_wanted = True
         """Whether the transfer is still in progress."""
-        return not self._is_over
+        self._progress_at = network.clock.now
+        self._connection = self._connect()
 
     def involves(self, transport: SimulatedTransport) -> bool:
         """Return whether this process is the sender or the receiver."""
         return transport is self.sender or transport is self._connection.receiver
 
     def cancel(self) -> None:
-        self._is_over = True
+        self.is_wanted = False
         self.break_off()
 
     def break_off(self) -> None:
@@ -88,18 +84,18 @@ class SimulatedTransfer:
         was_up, connection.is_up = connection.is_up, False
         if was_up:
             self._end_at_receiver(connection)
-        if self._is_over or not self._network.is_attached(self.sender):
+        if not (self.is_wanted and self._network.is_attached(self.sender)):
             self._network.transfers.pop(self, None)
         elif was_up:
-            self._network.later(RETRY_S, lambda: self.sender.when_awake(self._retry))
+            self._network.clock.callLater(RETRY_S, self.sender.when_awake, self._retry)
 
     def _end_at_receiver(self, connection: _Connection) -> None:
-        if self._is_over:
+        if not self.is_wanted:
             # The sender closed the connection, so the receiver notices at once.
             self._notice(connection)
             return
         connection.late_s = self._network.unnoticed()
-        self._network.later(connection.late_s and connection.late_s + LAST_S, lambda: self._notice(connection))
+        self._network.clock.callLater(connection.late_s and connection.late_s + LAST_S, self._notice, connection)
 
     def _notice(self, connection: _Connection) -> None:
         """Let the receiver notice the lost connection, if it is alive."""
@@ -113,9 +109,9 @@ class SimulatedTransfer:
             connection.receiver.when_awake(end)
 
     def _retry(self) -> None:
-        if self._is_over or not self._network.is_attached(self.sender):
+        if not (self.is_wanted and self._network.is_attached(self.sender)):
             return
-        if self._network.now() - self._progress_at > PATIENCE_S:
+        if self._network.clock.now - self._progress_at > PATIENCE_S:
             self._end(TransferFailed("no progress"))
         else:
             self._connection = self._connect()
@@ -161,9 +157,9 @@ class SimulatedTransfer:
                 if is_there and there is not None:
                     there.when_awake(lambda: step() if is_open() else None)
             else:
-                network.later(connection.late_s, lambda: arrive(is_late=True))
+                network.clock.callLater(connection.late_s, lambda: arrive(is_late=True))
 
-        network.later(network.delay(), arrive)
+        network.clock.callLater(network.delay(), arrive)
 
     def _answer(self, connection: _Connection, waiting: Deferred[Any], then: Callable[[Any], None]) -> None:
         """Send the result to the sender, unless the connection is lost by then."""
@@ -207,7 +203,7 @@ class SimulatedTransfer:
 
     def _send(self, connection: _Connection, offset: int) -> None:
         if offset > self.offset:
-            self.offset, self._progress_at = offset, self._network.now()
+            self.offset, self._progress_at = offset, self._network.clock.now
         if offset == self.snapshot.size:
             self._to_receiver(connection, lambda: self._commit(connection))
             return
