@@ -69,7 +69,7 @@ def test_the_leader_sends_all_acknowledged_writes():
 def test_a_snapshot_that_began_before_the_request_is_not_enough(monkeypatch):
     """S08. A snapshot lacks the writes that are acknowledged while it is being written."""
     # If the child died, the next attempt would begin later, and would have the write.
-    monkeypatch.setattr("txraft.testing.world.forker.DEATHS", 0)
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
     cluster, leader = written()
     node = leader.operations.node
     early, acknowledged = [], []

@@ -20,7 +20,7 @@ from txraft.testing.world.cluster import Cluster
 
 @pytest.fixture(autouse=True)
 def children_never_die(monkeypatch):
-    monkeypatch.setattr("txraft.testing.world.forker.DEATHS", 0)
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
 
 
 def started(size=3, seed=0, **settings):

@@ -17,7 +17,7 @@ from txraft.testing.faults.kinds import SNAPSHOTS, Faults
 from txraft.testing.workloads.registers import RegisterMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
-from txraft.testing.world.forker import FakeForker
+from txraft.testing.world.server import FakeForker
 
 
 def working(count: int = 10, **settings: Any) -> tuple[Cluster, str]:

@@ -24,10 +24,9 @@ _MOVES = {
         "sorted_sets strings values versions"
     ),
     ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions upkeep",
-    (
-        "txraft.testing",
-        "txraft.testing.world",
-    ): "clock cluster disk disk_files>disk forker network server transfers writer",
+    ("txraft.testing", "txraft.testing.world"): (
+        "clock cluster disk disk_files>disk forker>server network server transfers writer"
+    ),
     ("txraft.testing", "txraft.testing.faults"): (
         "damage forgeries snapshot_faults>kinds rollbacks>kinds schedule profiles"
     ),

@@ -47,20 +47,22 @@ class Operation:
         return f"process {self.process} at {self.call_ns}: {self.operation}({argument}) -> {outcome}"
 
 
+@attrs.define(eq=False)
 class Call:
     """An operation in progress. Call `returned` or `refused` once. Without either, its outcome is unknown."""
 
-    def __init__(self, recorder: HistoryRecorder, operation: Operation) -> None:
-        self._recorder = recorder
-        self._operation = operation
+    _recorder: HistoryRecorder
+    _started: Operation
 
     def returned(self, result: Value) -> None:
         """Record the result, which must not be None."""
-        self._recorder._returned(self._operation, result)
+        if result is None:
+            raise ValueError(f"a result must not be None: {self._started}")
+        self._recorder._end(self._started, result)
 
     def refused(self) -> None:
         """Remove the operation from the history, because it had no effect."""
-        self._recorder._refused(self._operation)
+        self._recorder._end(self._started, None)
 
 
 class HistoryRecorder:
@@ -94,22 +96,15 @@ class HistoryRecorder:
         """Return all operations so far, in the order of their calls. Those in progress are open."""
         return list(self._operations.values())
 
-    def _returned(self, started: Operation, result: Value) -> None:
-        if result is None:
-            raise ValueError(f"a result must not be None: {started}")
-        self._free_process(started)
-        self._operations[started.call_ns] = Operation(
-            started.process, started.key, started.operation, started.argument, result, started.call_ns, self._tick()
-        )
-
-    def _refused(self, started: Operation) -> None:
-        self._free_process(started)
-        del self._operations[started.call_ns]
-
-    def _free_process(self, started: Operation) -> None:
+    def _end(self, started: Operation, result: Value) -> None:
+        """Record an operation's result. None removes the operation."""
         if self._operations.get(started.call_ns) is not started:
             raise ValueError(f"this operation has already ended: {started}")
         heapq.heappush(self._free, started.process)
+        if result is None:
+            del self._operations[started.call_ns]
+        else:
+            self._operations[started.call_ns] = attrs.evolve(started, result=result, return_ns=self._tick())
 
     def _tick(self) -> int:
         self._last_ns = max(self._last_ns + 1, self._now_ns())

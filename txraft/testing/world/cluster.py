@@ -36,9 +36,8 @@ from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.clock import ProcessClock, SimulatedClock
 from txraft.testing.world.disk import FakeDisk, Halted
-from txraft.testing.world.forker import FakeForker
 from txraft.testing.world.network import Network, SimulatedTransport
-from txraft.testing.world.server import CLUSTER_ID, Server
+from txraft.testing.world.server import CLUSTER_ID, FakeForker, Server
 from txraft.testing.world.writer import FakeWriter
 
 

@@ -1,13 +1,18 @@
-"""One server of a simulated cluster."""
+"""One server of a simulated cluster, and its child processes, which exist only as simulated time."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from typing import Any
 
 import attrs
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
 
+from txraft.errors import ChildFailed
 from txraft.node import RaftNode
+from txraft.node.forking import IForker, Job
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.clock import ProcessClock
 from txraft.testing.world.disk import FakeDisk
@@ -16,6 +21,12 @@ from txraft.testing.world.writer import FakeWriter
 
 CLUSTER_ID = "simulated"
 MACHINE_ID = "simulated/1"
+DEATHS = 0.15
+"""Share of child processes that crash, or hang until they are killed."""
+
+HANG_S = 0.5
+"""Longest time until a hanging child is killed. A write that takes longer also makes a child hang."""
+_KILLED = "it was silent and was killed"
 
 
 @attrs.define
@@ -68,3 +79,47 @@ class Server:
         """Keep the server's process busy for this time. See `ProcessClock.be_busy`."""
         if seconds and self.clock is not None:
             self.clock.be_busy(seconds)
+
+
+@implementer(IForker)
+@attrs.define
+class FakeForker:
+    """Runs a child's job at once, because a child sees the memory at the time of the fork. It reports the end later."""
+
+    _server: Server
+    _rng: random.Random
+
+    def run(self, job: Job) -> Deferred[bytes | None]:
+        server = self._server
+        assert server.clock is not None, server.server_id
+        done: Deferred[bytes | None] = Deferred(lambda _: told.cancel() if told.active() else None)
+        outcome, seconds = self._outcome_of(job), server.seconds_for_snapshot()
+        if seconds > HANG_S:
+            outcome, seconds = outcome if isinstance(outcome, ChildFailed) else ChildFailed(_KILLED), 0.0
+        if isinstance(outcome, ChildFailed):
+            seconds += self._rng.uniform(0, HANG_S)
+        told = server.clock.callLater(seconds, _tell, done, outcome)
+        return done
+
+    def _outcome_of(self, job: Job) -> ChildFailed | bytes | None:
+        if self._rng.random() < DEATHS:
+            return ChildFailed(_KILLED)
+        server = self._server
+        # The job's time doesn't block the parent.
+        seconds, server.chunk_seconds = server.chunk_seconds, 0.0
+        try:
+            return job(lambda: None)
+        except Exception as error:
+            return ChildFailed(f"{type(error).__name__}: {error}", raised=type(error).__name__)
+        finally:
+            server.chunk_seconds = seconds
+
+
+def _tell(done: Deferred[bytes | None], outcome: ChildFailed | bytes | None) -> None:
+    """Report the end of a child, unless it was cancelled. A timer that waits for the end of a pause still runs then."""
+    if done.called:
+        return
+    if isinstance(outcome, ChildFailed):
+        done.errback(outcome)
+    else:
+        done.callback(outcome)
