@@ -11,7 +11,7 @@ from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES
 from txraft.core.progress import Progress
 from txraft.core.raft import Raft, RaftSettings
-from txraft.testing.checks.invariants import require
+from txraft.testing.checks.invariants import broken, require
 from txraft.testing.world.server import Server
 from txraft.testing.world.transfers import SimulatedTransfer
 
@@ -86,26 +86,17 @@ class Forgetting:
             return
         if self._overdue_from is None:
             self._overdue_from = clock.timers
-        is_soon = clock.timers - self._overdue_from <= SOON
-        require(
-            is_soon,
-            "log entries were kept although a snapshot contains them",
-            raft.server_id,
-            log.first_index,
-            stop_index,
-        )
+        if clock.timers - self._overdue_from > SOON:
+            facts = raft.server_id, log.first_index, stop_index
+            broken("log entries were kept although a snapshot contains them", *facts)
 
     def _note_transfers(self, raft: Raft, leader: Leader, newest_index: int) -> None:
         transport = self._server.transport
         for transfer in transport.transfers if transport is not None else ():
             progress = leader.progress.get(transfer.receiver_id)
+            is_new = transfer not in self._sent and transfer.is_wanted
             # A server that is being rebuilt gets offers of a snapshot although it has all entries.
-            if (
-                transfer not in self._sent
-                and progress is not None
-                and transfer.is_wanted
-                and not self._is_rebuilt(transfer)
-            ):
+            if is_new and progress is not None and not self._is_rebuilt(transfer):
                 self._check_new(raft, transfer, progress)
                 self._sent[transfer] = _Sent(leader, progress, raft.log.last_index)
             sent = self._sent.get(transfer)

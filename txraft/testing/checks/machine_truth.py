@@ -66,11 +66,9 @@ class Histories:
         """:raises InvariantBroken: another server has applied this command after other steps."""
         self._parents[after] = before
         # Two leaders may tell the same time at the same index. They never append the same command then.
-        if is_command:
-            is_same = self._before.setdefault(step, before) == before
-            require(
-                is_same or not (self.is_forked and self.has_checksums), "two histories passed for one", server_id, step
-            )
+        is_other = is_command and self._before.setdefault(step, before) != before
+        if is_other and self.is_forked and self.has_checksums:
+            broken("two histories passed for one", server_id, step)
 
     def note_restore(self, server_id: str, before: bytes, after: bytes) -> None:
         """:raises InvariantBroken: a snapshot replaces steps that it doesn't have."""

@@ -327,10 +327,8 @@ class Watch:
             )
             count = self._silent_ticks[server_id] + 1 if is_waiting and is_silent else 0
             self._silent_ticks[server_id] = count
-            is_patient = count <= (MAX_IDLE_TIMEOUTS + 1) * election_ticks
-            require(
-                is_patient, "a membership change waited too long for a new server", raft.server_id, server_id, count
-            )
+            if count > (MAX_IDLE_TIMEOUTS + 1) * election_ticks:
+                broken("a membership change waited too long for a new server", raft.server_id, server_id, count)
 
     def _on_following(self, inner: Callable[[int, str | None], None], term: int, leader_id: str | None) -> None:
         self.coverage.note(situations.of_following(self, term))

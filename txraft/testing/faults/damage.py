@@ -13,7 +13,7 @@ import random
 from txraft.core.log import EntryKind
 from txraft.errors import StorageError
 from txraft.storage.snapshots import last_entry_of
-from txraft.testing.checks.invariants import require
+from txraft.testing.checks.invariants import broken, require
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import SECTOR_BYTES, FakeDisk
 from txraft.testing.world.server import Server
@@ -43,10 +43,8 @@ class Damage:
         try:
             self._cluster.start(server_id)
         except StorageError:
-            is_useless = path.endswith(".snapshot") and self._does_without(server_id, path)
-            require(
-                not is_useless, "a server refused to start although it does not need the damaged data", server_id, path
-            )
+            if path.endswith(".snapshot") and self._does_without(server_id, path):
+                broken("a server refused to start although it does not need the damaged data", server_id, path)
             # Restore the file, as the error message recommends.
             disk.write_file(path, intact)
             self._cluster.start(server_id)
@@ -170,11 +168,10 @@ class Damage:
         try:
             cluster.put_in(server_id, copy)
         except StorageError as error:
-            require(
-                repr(other_id) in str(error), "the refusal does not name the disk's owner", server_id, other_id, error
-            )
+            is_named = repr(other_id) in str(error)
+            require(is_named, "the refusal does not name the disk's owner", server_id, other_id, error)
         else:
-            require(False, "a server started with another server's disk", server_id, other_id)
+            broken("a server started with another server's disk", server_id, other_id)
         cluster.start(server_id)
         return "cloned disk"
 

@@ -73,15 +73,12 @@ class Faults:
         for server_id, server in sorted(self._servers.items()):
             if server.node is None or server.writer is None:
                 continue
-            is_stopped = server.node.failure is not None
+            failure = server.node.failure
             if server.writer.has_failed:
-                require(is_stopped, "a server kept running after its disk had failed", server_id)
-            if is_stopped:
-                require(
-                    isinstance(server.node.failure, StorageError) and not isinstance(server.node.failure, OutdatedData),
-                    "a server stopped although its disk had not failed",
-                    server.node.failure,
-                )
+                require(failure is not None, "a server kept running after its disk had failed", server_id)
+            if failure is not None:
+                is_of_disk = isinstance(failure, StorageError) and not isinstance(failure, OutdatedData)
+                require(is_of_disk, "a server stopped although its disk had not failed", failure)
                 self._damage.end()
                 if self._servers[server_id].node is server.node:
                     self._cluster.crash(server_id, keep="all")

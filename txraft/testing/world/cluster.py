@@ -202,14 +202,13 @@ class Cluster:
 
     def _store(self, server: Server, disk: FakeDisk, writer: FakeWriter, snapshot_writer: FakeWriter) -> LogStore:
         incarnations = self._split_rng()
+        is_foreign = server.own_disk is not None and server.cluster_id != CLUSTER_ID
         return LogStore(
             data_dir="/data",
             log_file="/data/raft.log",
             core_map_file="/data/raft.state",
             server_id=server.server_id,
-            cluster_id=""
-            if server.own_disk is None or server.cluster_id == CLUSTER_ID
-            else first_epoch(server.cluster_id, 0),
+            cluster_id=first_epoch(server.cluster_id, 0) if is_foreign else "",
             segment_bytes=self.segment_bytes,
             fsync=True,
             files=disk,
@@ -274,11 +273,8 @@ class Cluster:
 
     def _take_out(self, server: Server) -> None:
         raft = server.node.raft if server.node is not None else None
-        require(
-            raft is not None and raft.commit_index == 0,
-            "a server with another server's disk committed an entry",
-            server.server_id,
-        )
+        is_harmless = raft is not None and raft.commit_index == 0
+        require(is_harmless, "a server with another server's disk committed an entry", server.server_id)
         self._restore_disk(server)
 
     @staticmethod

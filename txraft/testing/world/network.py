@@ -35,7 +35,7 @@ from txraft.seams import (
     Snapshot,
     Timing,
 )
-from txraft.testing.checks.invariants import require
+from txraft.testing.checks.invariants import broken, require
 from txraft.testing.world.clock import SimulatedClock
 from txraft.testing.world.transfers import SimulatedTransfer
 
@@ -356,10 +356,8 @@ class SimulatedTransport:
         if refusal is not None:
             is_counted = self._registry.is_counted(other.server_id, other.incarnation)
             # The present leader must be able to reach a new server, even if that doesn't know the leader. Pitfalls M14.
-            is_waiting = not self._registry.us.cluster_id and has_epoch(hello.cluster_id) and is_counted
-            require(
-                not is_waiting, "a server without a cluster refused a handshake with a member", self.server_id, refusal
-            )
+            if not self._registry.us.cluster_id and has_epoch(hello.cluster_id) and is_counted:
+                broken("a server without a cluster refused a handshake with a member", self.server_id, refusal)
             answer = _payload(self._registry.refuse(hello, refusal))
             other._registry.learn_refusal(decode_hello(answer))
             other._refusals[self] = refusal
