@@ -184,21 +184,16 @@ def membership_violation(before: Membership, after: Membership) -> str | None:
     is_change = not is_recovery and after.roles != before.roles
     known = {server_id for server_id, _ in (*after.incarnations, *after.addresses)}
     stay = {*before.members} & {*after.members}
-    return _first_broken(
-        {
-            # If the server were added again, it would be taken for the removed one.
-            "the address or data directory id of a server that is not a member is kept": known <= {*after.members},
-            "two memberships have quorums without a common server": is_recovery or _always_meet(before, after),
-            "a configuration entry changes nothing": is_recovery or after != before,
-            "an address and the members are changed together": not is_change
-            or all(before.address(server_id) == after.address(server_id) for server_id in stay),
-            "a change begins during another one": not is_change or _brings_on(before, after),
-        }
-    )
-
-
-def _first_broken(rules: Mapping[str, bool]) -> str | None:
-    return next((rule for rule, holds in rules.items() if not holds), None)
+    if not known <= {*after.members}:
+        # If the server were added again, it would be taken for the removed one.
+        return "the address or data directory id of a server that is not a member is kept"
+    if not is_recovery and not _always_meet(before, after):
+        return "two memberships have quorums without a common server"
+    if after == before:
+        return "a configuration entry changes nothing"
+    if is_change and any(before.address(server_id) != after.address(server_id) for server_id in stay):
+        return "an address and the members are changed together"
+    return "a change begins during another one" if is_change and not _brings_on(before, after) else None
 
 
 def _always_meet(one: Membership, other: Membership) -> bool:
@@ -231,15 +226,12 @@ def leader_violation(log: Log, commit_index: int, term: int, configurations: Con
         if membership.roles != older[-1][1].roles:
             break
         index = at
-    is_change = after.roles != older[-1][1].roles
-    return _first_broken(
-        {
-            # Ongaro, "bug in single-server membership changes", 2015.
-            "a change begins before the leader has committed an entry of its term": not is_change
-            or log.term(commit_index) == term,
-            "a change begins before the last one is committed": not is_change or index <= commit_index,
-        }
-    )
+    if after.roles == older[-1][1].roles:
+        return None
+    if log.term(commit_index) != term:
+        # Ongaro, "bug in single-server membership changes", 2015.
+        return "a change begins before the leader has committed an entry of its term"
+    return "a change begins before the last one is committed" if index > commit_index else None
 
 
 def new_voters(configurations: Configurations) -> dict[str, int]:
@@ -565,9 +557,8 @@ class ClusterInvariants:
         newest, membership = seen.configurations[-1], raft.membership
         if seen.in_force is None or seen.in_force[0] is not newest or seen.in_force[1] is not membership:
             found = raft.memberships.current_index, membership
-            require(
-                found == newest, "a server uses another membership than its log's newest", raft.server_id, found, newest
-            )
+            if found != newest:
+                broken("a server uses another membership than its log's newest", raft.server_id, found, newest)
             seen.in_force = newest, membership
 
     def _check_leader(self, seen: _Seen, raft: Raft) -> None:
