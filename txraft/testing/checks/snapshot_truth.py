@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.components import proxyForInterface
 from zope.interface import implementer
@@ -60,7 +59,9 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         """The last result of `kept` that passed the checks."""
         self._received: set[SnapshotMeta] = set()
         self._failed = disk.failed["unlink"] + disk.failed["readdir"]
-        self._receptions = Receptions(server_id, disk, record)
+        self._receiving: TruePartial | None = None
+        self._removals = 0
+        """Number of calls in progress that may remove received data."""
 
     # -- checks
 
@@ -166,40 +167,25 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
             self._record.rows.add("S06")
         self._received.add(offer.meta)
         done: Deferred[IPartialSnapshot] = self._store.receive(offer)
-        return self._receptions.watch(done.addCallback(received), offer)
+        return self._watch(done.addCallback(received), offer)
 
+    # -- snapshots that are being received. Pitfalls S06.
 
-@attrs.define
-class Receptions:
-    """
-    Checks all snapshots that one process receives. Pitfalls S06.
+    def _watch(self, received: Deferred[IPartialSnapshot], offer: Snapshot) -> Deferred[IPartialSnapshot]:
+        """
+        Check the result of the store's `receive`. Call this before the store has done anything.
 
-    The store must report exactly the data received of this snapshot, and no data of another one. Nothing may be added
-    to a snapshot after another one has replaced it.
-    """
-
-    _server_id: str
-    _disk: FakeDisk
-    _record: Record
-    _newest: TruePartial | None = None
-    _under_way: int = 0
-    """Number of calls in progress that may remove received data."""
-
-    def watch(self, received: Deferred[IPartialSnapshot], offer: Snapshot) -> Deferred[IPartialSnapshot]:
-        """Check the result of a store's `receive`. Call this before the store has done anything."""
-        here = 0 if self._under_way else self._usable_bytes(offer)
+        The store must report exactly the data received of this snapshot, and no data of another one.
+        """
+        had = 0 if self._removals else self._usable_bytes(offer)
 
         def checked(partial: Any) -> TruePartial:
             added = self._record.received.get((self._server_id, offer), 0)
-            facts = (self._server_id, offer.meta.last_index, partial.offset)
-            self._record.require(
-                partial.offset <= added, "a server claims more of a snapshot than it received", *facts, added
-            )
-            self._record.require(
-                partial.offset >= here, "a server asks again for part of a snapshot that it has", *facts, here
-            )
-            self._newest = TruePartial(self, partial, offer)
-            return self._newest
+            facts = (offer.meta.last_index, partial.offset)
+            self._require(partial.offset <= added, "a server claims more of a snapshot than it received", *facts, added)
+            self._require(partial.offset >= had, "a server asks again for part of a snapshot that it has", *facts, had)
+            self._receiving = TruePartial(self, partial, offer)
+            return self._receiving
 
         return self.removing(received).addCallback(checked)
 
@@ -215,18 +201,16 @@ class Receptions:
         """Note that received data may be removed until `done` fires."""
 
         def ended(result: Any) -> Any:
-            self._under_way -= 1
+            self._removals -= 1
             return result
 
-        self._under_way += 1
+        self._removals += 1
         return done.addBoth(ended)
 
-    def add(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
-        """Note that data up to `stop` is added to a snapshot."""
-        is_newest = partial is self._newest and partial.is_open
-        self._record.require(
-            is_newest, "data was added to a snapshot that another one had replaced", self._server_id, offer.meta
-        )
+    def note_added(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
+        """Note that data up to `stop` is added to a snapshot. No other one may have replaced that."""
+        is_newest = partial is self._receiving and partial.is_open
+        self._require(is_newest, "data was added to a snapshot that another one had replaced", offer.meta)
         key = (self._server_id, offer)
         self._record.received[key] = max(self._record.received.get(key, 0), stop)
 
@@ -234,19 +218,19 @@ class Receptions:
 class TruePartial(proxyForInterface(IPartialSnapshot, "_partial")):  # type: ignore[misc]
     """Wraps a partial snapshot, and reports what is added to it."""
 
-    def __init__(self, receptions: Receptions, partial: Any, offer: Snapshot) -> None:
-        self._receptions = receptions
+    def __init__(self, snapshots: TrueSnapshots, partial: Any, offer: Snapshot) -> None:
+        self._snapshots = snapshots
         self._partial = partial
         self._offer = offer
         self.is_open = True
 
     def append(self, offset: int, data: bytes) -> Deferred[int]:
-        self._receptions.add(self, self._offer, offset + len(data))
+        self._snapshots.note_added(self, self._offer, offset + len(data))
         appended: Deferred[int] = self._partial.append(offset, data)
         return appended
 
     def commit(self) -> Deferred[Snapshot]:
-        return self._receptions.removing(self._partial.commit())
+        return self._snapshots.removing(self._partial.commit())
 
     def close(self) -> Deferred[None]:
         self.is_open = False
