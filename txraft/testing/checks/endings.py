@@ -426,10 +426,6 @@ class Endings:
             chosen = others if self._cluster.is_quorum(others) else chosen
         return sorted(chosen)
 
-    def _worsen(self, server_id: str) -> None:
-        if self._rng.random() < 0.3:
-            self._cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
-
     def _leave_connected(self, majority: Sequence[str]) -> None:
         """
         End all faults between these servers. The others, and the links to them, may get new faults.
@@ -448,7 +444,8 @@ class Endings:
             self._leave_some_links(majority)
         cluster.network.faults = NETWORKS["good"]
         for server_id in outside:
-            self._worsen(server_id)
+            if self._rng.random() < 0.3:
+                cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
         for server_id in majority:
             self._make_well(server_id)
         self._is_supervised = True

@@ -116,9 +116,12 @@ def check(history: Iterable[Operation], model: Model, max_steps: int = MAX_STEPS
 
     :param max_steps: limit for each key. A step tries one operation at one place of the order.
     """
+    by_key: dict[bytes, list[Operation]] = {}
+    for operation in history:
+        by_key.setdefault(operation.key, []).append(operation)
     steps = 0
     undecided: Undecided | None = None
-    for key, operations in sorted(_by_key(history).items()):
+    for key, operations in sorted(by_key.items()):
         verdict = _Search(key, operations, model, max_steps).run()
         if isinstance(verdict, NotLinearizable):
             return verdict
@@ -139,27 +142,18 @@ def require_linearizable(history: Iterable[Operation], model: Model, max_steps: 
         raise AssertionError(str(verdict))
 
 
-def _by_key(history: Iterable[Operation]) -> dict[bytes, list[Operation]]:
-    keys: dict[bytes, list[Operation]] = {}
-    for operation in history:
-        keys.setdefault(operation.key, []).append(operation)
-    return keys
-
-
+@attrs.define(eq=False, repr=False)
 class _Entry:
     """A call or a return, in a linked list sorted by time. `operation` is None in the list's head."""
 
-    __slots__ = ("bit", "following", "is_return", "match", "operation", "position", "previous")
-
-    def __init__(self, operation: Operation | None, is_return: bool = False) -> None:
-        self.operation = operation
-        self.is_return = is_return
-        self.bit = 0
-        self.position = 0
-        self.previous: _Entry | None = None
-        self.following: _Entry | None = None
-        self.match: _Entry | None = None
-        """The return of a call, or None if the call is open."""
+    operation: Operation | None
+    is_return: bool = False
+    bit: int = 0
+    position: int = 0
+    previous: _Entry | None = None
+    following: _Entry | None = None
+    match: _Entry | None = None
+    """The return of a call, or None if the call is open."""
 
     def append_after(self, last: _Entry) -> None:
         self.previous = last
@@ -196,8 +190,7 @@ def _linked(operations: Sequence[Operation]) -> tuple[_Entry, _Entry]:
     """Return the heads of two lists: calls and returns of operations with a result, and calls of open operations."""
     entries = []
     for number, operation in enumerate(operations):
-        call = _Entry(operation)
-        call.bit = 1 << number
+        call = _Entry(operation, bit=1 << number)
         entries.append((operation.call_ns, False, number, call))
         if operation.return_ns is not None:
             call.match = _Entry(operation, is_return=True)

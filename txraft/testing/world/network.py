@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import attrs
@@ -144,23 +144,21 @@ class Network:
 
     def attach(self, transport: SimulatedTransport) -> None:
         self._receivers[transport.server_id] = transport
-        self.clock.callLater(CONNECT_S, self._connect, transport)
+        self.clock.callLater(CONNECT_S, self._dial, transport, is_new=True)
 
-    def _connect(self, transport: SimulatedTransport) -> None:
-        """Connect a new process to all others. If that fails, the next frame on the link completes the handshake."""
-        if self.is_attached(transport):
-            self._dial(transport, sorted(self._receivers))
+    def _dial(self, transport: SimulatedTransport, is_new: bool) -> None:
+        """
+        Connect a new process to all others, and an empty one again to those that it wants a link to.
 
-    def _redial(self, transport: SimulatedTransport) -> None:
-        if self.is_attached(transport):
-            self._dial(transport, filter(transport.keeps_link_to, sorted(self._receivers)))
-
-    def _dial(self, transport: SimulatedTransport, server_ids: Iterable[str]) -> None:
-        for server_id in server_ids:
-            if server_id != transport.server_id:
+        If that fails, the next frame on the link completes the handshake.
+        """
+        if not self.is_attached(transport):
+            return
+        for server_id in sorted(self._receivers):
+            if server_id != transport.server_id and (is_new or transport.keeps_link_to(server_id)):
                 self.reached(transport, server_id)
         if transport.is_wishing:
-            self.clock.callLater(REDIAL_S, self._redial, transport)
+            self.clock.callLater(REDIAL_S, self._dial, transport, is_new=False)
 
     def other_end(self, sender_id: str, receiver_id: str) -> SimulatedTransport | None:
         """Return the receiver's process, or None if it is down or a direction of the link is cut."""

@@ -40,6 +40,7 @@ class _Connection:
 
 
 @implementer(ISnapshotTransfer)
+@attrs.define(eq=False, repr=False)
 class SimulatedTransfer:
     """
     The transfer of one snapshot. Each end only works while its process is alive and not paused.
@@ -47,27 +48,23 @@ class SimulatedTransfer:
     The sender ignores data from a lost connection. The receiver accepts it until it notices the loss.
     """
 
-    def __init__(
-        self,
-        network: Network,
-        sender: SimulatedTransport,
-        receiver_id: str,
-        snapshot: Snapshot,
-        reader: ISnapshotReader,
-    ) -> None:
-        self.done: Deferred[None] = Deferred()
-        self.offset = 0
-        self.has_arrived = False
-        """Whether the sender knows that the receiver has the snapshot."""
-        self._network = network
-        sender.transfers.append(self)
-        self.sender = sender
-        self.receiver_id = receiver_id
-        self.snapshot = snapshot
-        self._reader = reader
-        self.is_wanted = True
-        """Whether the transfer is still in progress."""
-        self._progress_at = network.clock.now
+    _network: Network
+    sender: SimulatedTransport
+    receiver_id: str
+    snapshot: Snapshot
+    _reader: ISnapshotReader
+    done: Deferred[None] = attrs.field(factory=Deferred)
+    offset: int = 0
+    has_arrived: bool = False
+    """Whether the sender knows that the receiver has the snapshot."""
+    is_wanted: bool = True
+    """Whether the transfer is still in progress."""
+    _progress_at: float = attrs.field(init=False)
+    _connection: _Connection = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.sender.transfers.append(self)
+        self._progress_at = self._network.clock.now
         self._connection = self._connect()
 
     def involves(self, transport: SimulatedTransport) -> bool:
