@@ -180,7 +180,9 @@ class Cluster:
         """Give a server its tick. Most followers only count it, and then needn't be checked."""
         tick()
         role = raft.role
-        if not raft.has_news and isinstance(role, Follower) and role.elapsed_ticks < role.timeout_ticks:
+        # After a full disk, the flush of a tick may write, and that write may end at once.
+        is_idle = not raft.has_news and not raft.is_disk_full
+        if is_idle and isinstance(role, Follower) and role.elapsed_ticks < role.timeout_ticks:
             self._changed.pop(raft.server_id, None)
 
     def _node_settings(self, server: Server) -> NodeSettings:
