@@ -137,6 +137,18 @@ def test_a_restart_continues_the_chain_from_the_snapshot(base_index):
     assert log.chain_state(5) == before.log.chain_state(5) != b""
 
 
+@pytest.mark.parametrize("base_index", range(6))
+@pytest.mark.parametrize("command", ["", "long" * 20_000], ids=["empty", "long"])
+def test_after_a_restart_the_entries_before_the_snapshots_end_have_checksums_too(base_index, command):
+    """A leader sends them to slow followers. Seed 44 of the profile `rollbacks` mixed two histories that way."""
+    whole = server(f"2:a 2:{command} 3:c 3:d").log
+    log = Log(base_index, whole.term(base_index) or 0)
+    for run in whole.runs(base_index + 1, whole.last_index + 1):
+        log.extend(run)
+    log.resume_chain(5, whole.chain_state(5))
+    assert checksums(log) == checksums(whole)[base_index:]
+
+
 def test_the_chain_begins_anew_after_a_recovery():
     raft = server("1:a")
     recovered = Membership("recovered", ("2",))

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
+from collections.abc import Sequence
+from functools import reduce
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
@@ -28,6 +30,7 @@ MAX_TERM_STARTS = 128
 _PRESENT = 1 << 32
 """This bit is set in each checksum, since a CRC-32 can be 0."""
 
+_POLYNOMIAL, _X = 0xEDB88320, 1 << 30
 _STAMP = struct.Struct(">QQQB")
 _MARK = struct.Struct(">QQQ")
 
@@ -54,6 +57,35 @@ def extended(checksum: int, run: EntryRun) -> int:
         return 0
     stamp = crc32(_STAMP.pack(run.term, run.time_ms, run.elapsed_ms, run.kind)).to_bytes(4)
     return crc32(stamp, crc32(stamp.join(commands), checksum)) | _PRESENT
+
+
+def unwound(checksum: int, runs: Sequence[EntryRun]) -> int:
+    """
+    Return the checksum of the entry before `runs`, from that at their end. It is 0 if the chain begins among them.
+
+    A CRC can be undone. As polynomials, the end is the CRC of the entries alone, plus the start times x for each bit.
+    """
+    if reduce(extended, runs, 0):
+        return 0
+    start = checksum ^ reduce(extended, runs, _PRESENT)
+    bits = 8 * sum(sum(map(len, run.commands)) + 4 * len(run.commands) for run in runs)
+    # The powers of x repeat after 2 ** 32 - 1, so one of them divides by x ** bits.
+    power, exponent = _X, -bits % (2**32 - 1)
+    while exponent:
+        if exponent & 1:
+            start = _product(start, power)
+        power, exponent = _product(power, power), exponent >> 1
+    return start | _PRESENT
+
+
+def _product(one: int, other: int) -> int:
+    """Multiply two polynomials modulo that of CRC-32. The highest bit stands for 1, and the lowest for x ** 31."""
+    product = 0
+    for bit in reversed(range(32)):
+        if one >> bit & 1:
+            product ^= other
+        other = other >> 1 ^ (_POLYNOMIAL if other & 1 else 0)
+    return product
 
 
 def encode_marks(marks: list[Mark]) -> bytes:

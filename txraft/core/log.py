@@ -15,7 +15,7 @@ from enum import IntEnum
 from functools import reduce
 from itertools import accumulate
 
-from txraft.core.chain import Chain, Mark, encode_marks, extended
+from txraft.core.chain import Chain, Mark, encode_marks, extended, unwound
 from txraft.core.errors import TwoHistories
 
 UNREACHABLE = 1 << 62
@@ -230,8 +230,11 @@ class Log:
         return encode_marks([*self.chain.starts_up_to(index), Mark(index, term, checksum)]) if checksum else b""
 
     def resume_chain(self, index: int, state: bytes) -> None:
-        """Compute the checksums from the `chain_state` of a snapshot that ends at `index`. Earlier ones are missing."""
+        """Compute the checksums from the `chain_state` of a snapshot that ends at `index`."""
         self.chain, term = Chain(state), self.term(index)
+        if state and self.base_index < index:
+            # Without a checksum, a follower with another history would take these entries.
+            self.chain.remember(self.base_index, unwound(self.chain.last, self.runs(self.base_index + 1, index + 1)))
         for run in self.runs(index + 1, self.last_index + 1):
             self.chain.extend(run, begins_term=run.term != term)
             term = run.term
