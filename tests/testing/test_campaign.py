@@ -11,8 +11,8 @@ from txraft.testing.coverage import missing
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.simulation import Options
 
-SEEDS = dict.fromkeys(PROFILES, 60) | {"calm": 15, "laggards": 30}
-"""By profile. A seed of the slow ones takes two to four times as long."""
+SEEDS = dict.fromkeys(PROFILES, 60) | {"calm": 15, "laggards": 30, "late": 64}
+"""By profile. A seed of the slow ones takes two to four times as long. `late` needs more for a rare late answer."""
 
 pytestmark = pytest.mark.long
 
