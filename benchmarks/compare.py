@@ -119,19 +119,18 @@ def beside_pysyncobj(name: str, operations: int, in_flight: int, turns: int) -> 
     """Compare typed calls with PySyncObj's, with the settings that are best for this load."""
     import syncobj
 
-    def rate_with(settings: dict[str, object]) -> float:
+    def other(settings: dict[str, object]) -> Result:
+        # A new cluster for each turn: with these settings, idle servers would take much CPU time from txraft.
         with syncobj.cluster(settings) as cluster:
-            return max(cluster.closed_loop(operations, in_flight).rate for _ in range(2))
+            cluster.closed_loop(operations // 5, in_flight)
+            return cluster.closed_loop(operations, in_flight)
 
-    best = max(syncobj.SETTINGS, key=rate_with)
+    best = max(syncobj.SETTINGS, key=lambda settings: other(settings).rate)
     with (
         servers.cluster(settings="state_machine=bank:Bank", port_key="client_port") as bank,
         contextlib.closing(Depositor([server.port for server in bank])) as ours,
-        syncobj.cluster(best) as other,
     ):
-        results = by_turns(
-            *(functools.partial(each.closed_loop, operations, in_flight) for each in (ours, other)), turns
-        )
+        results = by_turns(lambda: ours.closed_loop(operations, in_flight), lambda: other(best), turns)
     print(f"PySyncObj doesn't sync its journal, and its caller is inside the leader. Its best settings: {best}")
     return Comparison(name, "PySyncObj", *results)
 
@@ -141,7 +140,7 @@ def fail_over(turns: int) -> Comparison:
 
     def kill(starting: contextlib.AbstractContextManager[Store]) -> Result:
         with starting as store:
-            store.measure(Load(500))
+            store.measure(Load(100))
             leader, *others = store.roles()
             began = time.perf_counter()
             leader.process.kill()
@@ -156,17 +155,17 @@ def fail_over(turns: int) -> Comparison:
 
 
 ROWS: dict[str, Callable[[int], Comparison]] = {
-    "write": Row("one write in flight", Load(500)),
-    "follower": Row("one write in flight, at a follower", Load(500, at_follower=True)),
-    "read": Row("one linearizable read in flight", Load(1500, "read")),
+    "write": Row("one write in flight", Load(300)),
+    "follower": Row("one write in flight, at a follower", Load(300, at_follower=True)),
+    "read": Row("one linearizable read in flight", Load(800, "read")),
     "connections": Row("64 connections, one write each", Load(3000, connections=64), scale=3),
     "pipelined": Row("256 writes in flight", Load(5000, in_flight=256), scale=8),
     "large": Row("values of 64 KiB, 8 in flight", Load(500, in_flight=8, value_bytes=64 << 10, keys=1000)),
-    "five": Row("five servers, one write in flight", Load(400), size=5),
+    "five": Row("five servers, one write in flight", Load(200), size=5),
     "five-connections": Row("five servers, 64 connections", Load(3000, connections=64), scale=3, size=5),
     "snapshot": Row(
         "one write in flight, during snapshots",
-        Load(500),
+        Load(300),
         filling=Load(100_000, in_flight=256, keys=10**6),
         measure=measure_during_snapshots,
     ),

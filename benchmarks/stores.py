@@ -124,7 +124,10 @@ def _post(port: int, path: str, body: object, timeout_s: float) -> bytes:
 
 def _ask_etcd(server: servers.Server, **options: object) -> bytes:
     flags = [f"-{name.replace('_', '-')}={value}" for name, value in options.items()]
-    return subprocess.check_output([etcd_client(), f"-server=127.0.0.1:{server.port}", *flags])
+    client = subprocess.run([etcd_client(), f"-server=127.0.0.1:{server.port}", *flags], capture_output=True)
+    if client.returncode:
+        raise RuntimeError(f"etcd's client has failed: {client.stderr.decode(errors='replace')}")
+    return client.stdout
 
 
 @functools.cache

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import subprocess
 import sys
 import tempfile
@@ -96,6 +97,8 @@ def _closed_loop(bank: Bank, operations: int, in_flight: int) -> Result:
 
 
 if __name__ == "__main__":
+    # With these settings, it logs many errors about entries that it truncates.
+    logging.disable()
     server = Bank(json.loads(sys.argv[1]), sys.argv[2], sys.argv[3:])
     for line in sys.stdin:
         facts = attrs.asdict(_closed_loop(server, *map(int, line.split()))) if server._isLeader() else None
