@@ -168,8 +168,9 @@ def _end_descendants(kill_at: float) -> int:
         if now() >= kill_at:
             _signal(left, signal.SIGKILL)
         time.sleep(POLL_S / 5)
-        # Outside of Linux, an orphan is no longer a descendant.
-        left = [*{*filter(_is_alive, left), *_descendants()}]
+        # Outside of Linux, an orphan is no longer a descendant. Parents stay first: a shell that outlived its child
+        # would begin its next command.
+        left = [*dict.fromkeys([*filter(_is_alive, left), *_descendants()])]
     return count
 
 
