@@ -77,7 +77,7 @@ def test_a_wheel_serves_and_finds_a_third_partys_plugin(new: Environment) -> Non
         os.killpg(process.pid, signal.SIGTERM)
         process.wait(INSTALL_DEADLINE_S)
     new.shell(command("pip install ./examples/counter"), new.checkout)
-    assert new.state_machines() == ["counter", "kv"]
+    assert new.state_machines() == ["coordinator", "counter", "kv"]
     for script in ("raftctl", "reconfigure", "log_reader"):
         assert new.shell(f"{script} --help", new.elsewhere).startswith(f"usage: {script}")
     tests = command("pip install '.[test]' && pytest")
@@ -90,7 +90,7 @@ def test_a_wheel_serves_and_finds_a_third_partys_plugin(new: Environment) -> Non
 def test_an_editable_install_and_a_checkout_find_a_third_partys_plugin(new: Environment) -> None:
     counter = new.checkout / "examples" / "counter"
     new.shell("pip install -e . && pip install -e ./examples/counter", new.checkout)
-    assert new.state_machines() == ["counter", "kv"]
+    assert new.state_machines() == ["coordinator", "counter", "kv"]
     new.shell("pip uninstall -y txraft txraft-counter", new.checkout)
-    assert new.state_machines(path=f"{new.checkout}{os.pathsep}{counter}") == ["counter", "kv"]
-    assert new.state_machines(path=f"{new.checkout}") == ["kv"]
+    assert new.state_machines(path=f"{new.checkout}{os.pathsep}{counter}") == ["coordinator", "counter", "kv"]
+    assert new.state_machines(path=f"{new.checkout}") == ["coordinator", "kv"]
