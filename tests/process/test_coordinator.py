@@ -288,5 +288,7 @@ def test_three_raftctl_never_overlap_while_servers_and_holders_fail(tmp_path, st
             (tmp_path / f"end{token}").touch()
             assert holder.wait(DEADLINE_S) == 0
     holder_after(token)
-    assert tokens() == sorted(tokens())
+    # Read only once, since the last holder still writes.
+    written = tokens()
+    assert written == sorted(written)
     assert (tmp_path / "output").read_text() == ""
