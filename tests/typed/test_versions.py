@@ -15,6 +15,7 @@ from twisted.logger import capturedLogs, formatEvent
 
 from txraft import Machine, command, query
 from txraft.errors import UpgradePending, WrongVersion
+from txraft.parts import Jobs
 from txraft.typed.calls import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.types import describe, reads
@@ -356,3 +357,21 @@ MORE_LEVELS = enum.Enum("Level", {"LOW": 1, "HIGH": 2})
 )
 def test_a_type_reads_values_of_a_narrower_one(old: Any, new: Any, expected: bool) -> None:
     assert reads(describe(new), describe(old)) is expected
+
+
+def test_a_snapshot_from_before_the_first_version_replaces_a_later_state():
+    class Tally(Machine):
+        counts: dict[str, int] = {"start": 1}
+        jobs: Jobs[str]
+
+        @command
+        def count(self, name: str) -> None:
+            self.counts[name] = self.jobs.put(name)
+
+    replica = TypedStateMachine(Tally)
+    empty = replica.snapshot()
+    replica.apply(1, [replica.upgrade, encode_call(Tally.count, ("ann",), {})], 0)
+    assert replica.machine.counts == {"start": 1, "ann": 1}
+    replica.restore(empty)
+    assert replica.snapshot() == empty
+    assert replica.machine.jobs is replica.parts["jobs"]

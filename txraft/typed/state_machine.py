@@ -546,14 +546,20 @@ class _Restoring:
             raise ValueError("the snapshot is empty")
         replica, in_force = self._replica, self._head[3]
         if self._reader is not None:
-            for key, value in self._reader.finish().items():
-                path, _, name = key.rpartition(".")
-                vars(replica._objects[path])[name] = value
+            self._set(self._reader.finish())
         elif in_force is not None:
             codec = StateCodec(_struct(replica._layout.parts[""], [*in_force.schema.attributes]))
             vars(replica.machine).update(msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2))))
+        else:
+            # No version was in force yet, so the state was the initial one.
+            self._set(TypedStateMachine(replica._class)._state(replica._own))
         replica._follow(in_force)
         replica.machine._position = self._head[:3]
+
+    def _set(self, state: Mapping[str, object]) -> None:
+        for key, value in state.items():
+            path, _, name = key.rpartition(".")
+            vars(self._replica._objects[path])[name] = value
 
 
 def is_typed_snapshot(first_chunk: bytes) -> bool:
