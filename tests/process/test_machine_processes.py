@@ -115,8 +115,8 @@ def leader_of(servers: list[Server]) -> Server:
 
 
 def wait_for_the_end(servers: list[Server]) -> None:
-    """Each leader fails when it applies the command, until the last server has no majority. Stop that one, too."""
-    wait_until(lambda: sum(server.has_failed for server in servers) == 2, "two servers have failed")
+    """Each server fails when it applies the command. The last one may never learn of the commit. Stop that one, too."""
+    wait_until(lambda: sum(server.has_failed for server in servers) >= 2, "two servers have failed")
     for server in servers:
         server.stop()
 
