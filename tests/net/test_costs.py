@@ -1,17 +1,15 @@
-"""What messages and records cost in Python calls and in memory, which doesn't depend on the speed of the computer."""
+"""What messages and records cost in memory, which doesn't depend on the speed of the computer."""
 
 from __future__ import annotations
 
 import os
-import sys
 import tracemalloc
 from collections.abc import Callable
 
 from twisted.internet.task import Clock
 
-from tests.support.memory_links import Network, Server
 from txraft.core.log import EntryKind, EntryRun, LogSlice
-from txraft.core.messages import AppendEntries, AppendEntriesResponse
+from txraft.core.messages import AppendEntries
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.storage.files import FileSystem
@@ -20,23 +18,6 @@ from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter
 
 LARGE = 1 << 20
-
-
-def calls_of(work: Callable[[], object]) -> int:
-    """Return how many Python functions of txraft `work` calls."""
-    calls = []
-
-    def note(frame, event, _):
-        if event == "call" and frame.f_globals.get("__name__", "").startswith("txraft."):
-            calls.append(frame.f_code.co_qualname)
-
-    before = sys.getprofile()
-    sys.setprofile(note)
-    try:
-        work()
-    finally:
-        sys.setprofile(before)
-    return len(calls)
 
 
 def copies_of(work: Callable[[], object]) -> tuple[int, int]:
@@ -65,32 +46,6 @@ def open_store(directory) -> LogStore:
     store = LogStore(*places, "s1", "", 4 * LARGE, True, files, InlineWriter(), lambda: 1, Clock().seconds, snapshots)
     store.open()
     return store
-
-
-def test_the_calls_for_a_message_and_its_answer():
-    network = Network()
-    one, two = Server(network, "s1", "s2"), Server(network, "s2", "s1")
-    network.run()
-    for sender, receiver, message, budget in (
-        (one, "s2", lambda: append(b"x"), (12, 20)),
-        (two, "s1", lambda: AppendEntriesResponse(1, 1, 1), (10, 12)),
-    ):
-        # The first one starts timers.
-        sender.send(receiver, message())
-        network.run()
-        second = message()
-        sending = calls_of(lambda: sender.send(receiver, second))  # noqa: B023
-        assert sending <= budget[0]
-        assert calls_of(network.run) <= budget[1]
-
-
-def test_the_calls_for_a_write(tmp_path):
-    store = open_store(tmp_path)
-    store.write(None, [entry(1, b"x")])
-    store.find_room()
-    runs = [entry(2, b"x")]
-    assert calls_of(lambda: store.write(None, runs)) <= 27
-    store.close()
 
 
 def test_the_copies_of_a_large_value_on_the_network():

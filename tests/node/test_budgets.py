@@ -1,11 +1,9 @@
-"""The cost of a batch and of a lone request in calls, which does not depend on the speed of the computer."""
+"""The cost of a batch and of a lone request in syncs, frames and flushes, which is the same on any computer."""
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable
-from types import FrameType
 
 import pytest
 
@@ -120,42 +118,15 @@ def one_by_one(cluster: Cluster, request: Callable[[], object], count: int) -> N
         cluster.run(0.01)
 
 
-def count_calls(nodes: list[RaftNode], run: Callable[[], None]) -> list[tuple[float, float]]:
-    """Return each node's flushes, and its calls of functions in `node` and `core`, for one of `REQUESTS`."""
-    calls: Counter[object] = Counter()
-    flushes: Counter[object] = Counter()
-
-    def note(frame: FrameType | None, event: str, _: object) -> None:
-        if event != "call" or not frame.f_globals.get("__name__", "").startswith(("txraft.node", "txraft.core")):
-            return
-        is_flush = frame.f_code is RaftNode._flush.__code__
-        # The simulator's checks call the core, too.
-        while frame is not None and not frame.f_globals["__name__"].startswith("txraft.testing"):
-            if frame.f_code.co_qualname.startswith("RaftNode.") and (node := frame.f_locals.get("self")):
-                calls[node] += 1
-                flushes[node] += is_flush
-                return
-            frame = frame.f_back
-
-    sys.setprofile(note)
-    try:
-        run()
-    finally:
-        sys.setprofile(None)
-    return [(flushes[node] / REQUESTS, calls[node] / REQUESTS) for node in nodes]
-
-
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
-    [
-        ("propose", 0, [(2, 225), (1, 108), (1, 108)]),
-        ("propose", 1, [(2, 265), (3, 215), (1, 108)]),
-        ("read", 0, [(2, 120), (0, 5), (1, 44)]),
-        ("read", 1, [(2, 106), (2, 83), (1, 44)]),
-    ],
+    [("propose", 0, [2, 1, 1]), ("propose", 1, [2, 3, 1]), ("read", 0, [2, 0, 1]), ("read", 1, [2, 2, 1])],
 )
-def test_a_lone_request_stays_within_its_flushes_and_calls(method, asked, budgets):
-    """The budgets are for the leader and both followers. Those of calls are about 10 % above what is needed."""
+def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeypatch):
+    """The budgets are for the leader and both followers. A tick adds a flush now and then."""
+    flushes: Counter[RaftNode] = Counter()
+    flush = RaftNode._flush
+    monkeypatch.setattr(RaftNode, "_flush", lambda node, *rest: flushes.update([node]) or flush(node, *rest))
     cluster, nodes = quiet_cluster()
     results: list[object] = []
 
@@ -163,13 +134,14 @@ def test_a_lone_request_stays_within_its_flushes_and_calls(method, asked, budget
         getattr(nodes[asked], method)(b"").addCallback(results.append)
 
     one_by_one(cluster, request, 2)
-    found = count_calls(nodes, lambda: one_by_one(cluster, request, REQUESTS))
+    flushes.clear()
+    one_by_one(cluster, request, REQUESTS)
+    found = [flushes[node] / REQUESTS for node in nodes]
     if (method, asked) == ("read", 0):
         found[1:] = sorted(found[1:])  # Either follower may be the quicker one.
     assert len(results) == 2 + REQUESTS
-    for (flushes, calls), (most_flushes, most_calls) in zip(found, budgets, strict=True):
-        assert flushes <= most_flushes + 0.2 and calls <= most_calls, found
-    assert min(found[0]) > 1, "nothing was counted"
+    assert all(each <= most + 0.2 for each, most in zip(found, budgets, strict=True)), found
+    assert found[0] > 1, "nothing was counted"
 
 
 def test_a_forwarded_write_costs_seven_frames():

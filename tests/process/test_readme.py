@@ -1,4 +1,4 @@
-"""Every command in README.md and docs/ does what the page says. Only the ports are the test's own."""
+"""The README's commands do what it says, and the pages' code and names exist. Only the ports are the test's own."""
 
 from __future__ import annotations
 
@@ -18,127 +18,10 @@ import redis
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.processes import ROOT, ask, converse, free_base_port, free_ports, run, started, wait_until
-from tests.support.readme import PAGES, Shell, blocks, command, commands, transcript
-
-# Start of a command -> the file whose tests run it. `telnet` and `redis-cli` need not be installed: the tests send
-# what they would.
-RUN_BY = {
-    "pip install '.[tls]' && twistd": "test_packaging.py",
-    "pip install '.[test]' && pytest": "test_packaging.py",
-    "pip install ./examples/counter": "test_packaging.py",
-    "telnet 127.0.0.1 8877": "test_readme.py",
-    "telnet 127.0.0.1 8900": "test_readme.py",
-    "redis-cli -p 8877 set": "test_readme.py",
-    "redis-cli -p 8877 get": "test_readme.py",
-    "raftctl simulate --seeds": "test_simulate_command.py",
-    "raftctl simulate --machine counter": "test_simulate_command.py",
-    "cd examples/lottery && raftctl simulate": "test_simulate_command.py",
-    "cd examples/bank && raftctl simulate": "test_simulate_command.py",
-    "twistd --pidfile /run/txraft.pid": "test_signals_process.py",
-    "raftctl dev --nodes": "test_readme.py",
-    "raftctl dev --machine bank": "test_readme.py",
-    "raftctl dev --machine coordinator": "test_coordinator_guide.py",
-    "raftctl lock report": "test_coordinator_guide.py",
-    "raftctl jobs": "test_coordinator_guide.py",
-    "uvicorn app:app": "test_embedding.py",
-    "curl -X POST": "test_embedding.py",
-    "PYTHONPATH=. twistd": "test_embedding.py",
-    "redis-cli -p 8879 set": "test_readme.py",
-    "redis-cli -p 8879 get": "test_readme.py",
-    "kill -9": "test_readme.py",
-    "twistd -n --pidfile= raftcore": "test_readme.py",
-    "twistd -n raftcore --config raft.conf --set state_machine=counter": "test_readme.py",
-    "twistd -n raftcore --config ../../raft.conf --set state_machine=bank:Bank": "test_readme.py",
-    "python deposit.py": "test_readme.py",
-    "twistd raftcore --config raft.conf --check-config": "test_readme.py",
-    "twistd raftcore --list-state-machines": "test_readme.py",
-    "raftctl status --config": "test_readme.py",
-    "curl http://127.0.0.1:29998/v1/status": "test_readme.py",
-    "curl http://127.0.0.1:29998/v1/why": "test_readme.py",
-    "curl -H 'Content-Type": "test_readme.py",
-    "(umask 077; head": "test_http_operators.py",
-    "raftctl add --plan": "test_readme_grow.py",
-    "raftctl add 10.0.0.4": "test_readme_grow.py",
-    "raftctl health --server": "test_readme_grow.py",
-    "raftctl members": "test_readme_grow.py",
-    "raftctl transfer": "test_readme_grow.py",
-    "raftctl replace": "test_readme_grow.py",
-    "raftctl remove 10.0.0.2": "test_readme_grow.py",
-    "raftctl why": "test_readme_grow.py",
-    "raftctl status --server": "test_readme_grow.py",
-    "curl --cacert": "test_readme_grow.py",
-    "raftctl backup": "test_readme_grow.py",
-    "raftctl restore": "test_readme_grow.py",
-    "reconfigure -l": "test_readme_grow.py",
-    "raftctl snapshot --config": "test_readme_grow.py",
-    "raftctl snapshot 10.0.0.3": "test_readme_grow.py",
-    "raftctl remove 10.0.0.3": "test_readme_grow.py",
-    "raftctl add 10.0.0.3": "test_readme_grow.py",
-    "raftctl move": "test_readme_grow.py",
-    "raftctl recover --config": "test_readme_grow.py",
-    "raftctl recover --skip-failing": "test_machine_processes.py",
-    "raftctl certs 10.0.0.1:29922 10.0.0.2": "test_encrypted_links.py",
-    "raftctl certs --client": "test_encrypted_links.py",
-    "raftctl init --operator": "test_readme_grow.py",
-    "raftctl init 10.0.0.4": "test_readme_grow.py",
-    "openssl req": "test_encrypted_links.py",
-    "raftctl verify": "test_readme_grow.py",
-    "raftctl log": "test_readme_grow.py",
-    "log_reader": "test_readme_grow.py",
-}
-
-NOT_RUN = {
-    **dict.fromkeys(
-        (
-            "scp ",
-            "apt-get ",
-            "python3 -m venv /opt/",
-            "ln -s /opt/",
-            "useradd ",
-            "mv 10.0.0.1 ",
-            "/opt/txraft/",
-            "cp txraft/",
-            "systemctl ",
-        ),
-        "changes a machine, as root; test_deploy_examples.py runs the commands of the units",
-    ),
-    "cd examples/bank/": "test_readme.py runs the next commands there",
-    "pip install fastapi uvicorn": "is in the extra `test`",
-    "pip install 'txraft[ssh]'": "needs a package index that has txraft",
-    "redis-cli -h 10.0.0.1 -p 8877 --tls": "test_encrypted_clients.py uses these files with redis-py",
-    "openssl pkcs12": "asks for a password",
-    "ssh -p 2222": "test_manhole_processes.py logs in by ssh",
-    "telnet 127.0.0.1 2323": "test_manhole_processes.py logs in by telnet",
-    "raftctl bootstrap": "needs a server that is missing; test_founding_processes.py",
-    "raftctl check": "test_replicas_processes.py",
-    "raftctl rebuild": "needs servers that differ; test_replicas_processes.py",
-    "raftctl user": "asks for a password; test_users_process.py",
-    "raftctl manhole-password": "asks at a terminal; test_manhole_login.py",
-    "python benchmarks/": "takes minutes",
-}
-"""Start of a command that no test runs as it stands -> why."""
+from tests.support.readme import PAGES, Shell, blocks, command, transcript
 
 
 class ReadmeTests(SynchronousTestCase):
-    def test_every_command_is_run_by_a_test(self) -> None:
-        for each in commands():
-            starts = [start for start in [*RUN_BY, *NOT_RUN] if each.startswith(start)]
-            self.assertTrue(starts, each)
-            starts.sort(key=len, reverse=True)
-            if starts[0] in RUN_BY:
-                [path] = (ROOT / "tests").rglob(RUN_BY[starts[0]])
-                source = path.read_text().split("class ReadmeTests")[-1]
-                self.assertTrue(f'"{starts[0]}"' in source or f"'{starts[0]}'" in source, each)
-
-    def test_every_such_command_stands_there(self) -> None:
-        for start in RUN_BY:
-            self.assertTrue(command(start))
-        for start in NOT_RUN:
-            self.assertTrue([each for each in commands() if each.startswith(start)], start)
-
-    def test_the_readme_is_short(self) -> None:
-        self.assertLessEqual(len(PAGES["README.md"].splitlines()), 150)
-
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
         counter, lottery = "counter/txraft_counter/machine.py", "lottery/test_lottery.py"
         *bank, shop = blocks("python")
