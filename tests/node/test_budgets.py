@@ -126,7 +126,12 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
     """The budgets are for the leader and both followers. A tick adds a flush now and then."""
     flushes: Counter[RaftNode] = Counter()
     flush = RaftNode._flush
-    monkeypatch.setattr(RaftNode, "_flush", lambda node, *rest: flushes.update([node]) or flush(node, *rest))
+
+    def counted(node, *args, **kwargs):
+        flushes[node] += 1
+        flush(node, *args, **kwargs)
+
+    monkeypatch.setattr(RaftNode, "_flush", counted)
     cluster, nodes = quiet_cluster()
     results: list[object] = []
 
