@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import pathlib
-import runpy
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
@@ -106,70 +104,6 @@ def test_the_log_says_which_version_is_in_force() -> None:
     with capturedLogs() as events:
         upgrade(TypedStateMachine(New))
     assert [formatEvent(event) for event in events] == ["version 2 of Old is in force"]
-
-
-def make(source: str, tmp_path: pathlib.Path) -> type[Machine]:
-    """Return the class `Counter` of a new module."""
-    path = tmp_path / f"counter_{len(list(tmp_path.iterdir()))}.py"
-    path.write_text(source)
-    found = runpy.run_path(str(path))["Counter"]
-    assert issubclass(found, Machine)
-    return found
-
-
-def test_a_server_warns_if_its_code_has_changed_and_its_version_has_not(tmp_path: pathlib.Path) -> None:
-    """Servers with different code would have different data, and nobody would notice."""
-    source = """
-from txraft import Machine, command, query
-
-STEP = 2
-
-
-def twice(number):
-    return 2 * number
-
-
-class Counter(Machine):
-    count: int
-
-    @command
-    def add(self) -> int:
-        self.count += twice(STEP)
-        return self.count
-
-    @query
-    def get(self) -> int:
-        return self.count
-"""
-    old = TypedStateMachine(make(source, tmp_path))
-    upgrade(old)
-    for before, after, is_other in (
-        ("return self.count\n", "# the same\n        return self.count\n", False),
-        ("    def get(self) -> int:", "    def get(self) -> int:\n        'Return it.'", False),
-        ("    def add(self) -> int:", "    def add(self) -> int:\n        'Add.'", False),
-        ("STEP = 2", "STEP = 3", True),
-        ("2 * number", "3 * number", True),
-        ("twice(STEP)", "STEP", True),
-    ):
-        assert before in source
-        new = TypedStateMachine(make(source.replace(before, after), tmp_path))
-        with capturedLogs() as events:
-            new.restore(old.snapshot())
-        assert len(events) == is_other, after
-        assert all("the code of Counter has changed" in (formatEvent(event) or "") for event in events)
-
-
-class Greeter(Machine):
-    names: dict[str, str]
-
-    @command
-    def greet(self, name: str) -> str:
-        return f"{name!r:>{20}} greets {self.names['first']}"
-
-
-def test_all_versions_of_python_make_the_same_digest_of_the_code() -> None:
-    """Else a server would warn of changed code after an upgrade of Python. `ast.unparse` has changed with 3.12."""
-    assert schema_of(Greeter).digest == "93e7f55d345b1bd1"
 
 
 def test_an_upgrade_that_another_leader_has_made_is_ignored() -> None:

@@ -42,6 +42,9 @@ Method = Callable[..., Any]
 PLAIN = (type(None), bool, int, float, str, bytes)
 """What an exception may carry to the caller, as arguments and attributes."""
 
+STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt)
+"""What stops the server if a machine raises it. These depend on the server, so they can't be a call's outcome."""
+
 MAX_RESULT_DEPTH = 400
 """How deep a result may be nested. Python could do a little more, but how much depends on the server."""
 
@@ -127,7 +130,8 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     """
     Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
 
-    :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules.
+    :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules. Or it
+        is a `CancelledError`, or no `Exception`.
     :raises UpgradePending: the version in force doesn't have the call.
     :raises TypeError: the result hasn't the annotated type.
     """
@@ -166,7 +170,7 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     return b"=" + data
 
 
-def encode_error(error: Exception, is_current: bool = True) -> bytes:
+def encode_error(error: BaseException, is_current: bool = True) -> bytes:
     """
     Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
 
@@ -184,7 +188,7 @@ def encode_error(error: Exception, is_current: bool = True) -> bytes:
         return b"!" + _ERROR.encode((name, ("its text can't be encoded",), {}))
 
 
-def lines_of(error: Exception) -> list[str]:
+def lines_of(error: BaseException) -> list[str]:
     """Return a text with the lines of the user's code in the error's traceback, or nothing if there are none."""
     frames = [
         (frame, line)
@@ -207,7 +211,7 @@ def error_in(outcome: bytes) -> str:
 def _decode_error(method: Method, data: bytes) -> Exception:
     name, arguments, attributes = _ERROR.decode_exactly(data)
     kind = _find(method, name.split("."))
-    if isinstance(kind, type) and issubclass(kind, Exception):
+    if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
         # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.
         built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
         try:
@@ -221,6 +225,12 @@ def _decode_error(method: Method, data: bytes) -> Exception:
         except Exception:
             pass  # The class refuses these arguments.
     return CommandFailed(name, ", ".join(map(str, arguments)))
+
+
+def _means_cancelled(kind: type) -> bool:
+    """Return whether a caller would take this exception for the cancellation of its own call."""
+    names = {f"{base.__module__}.{base.__name__}" for base in kind.__mro__}
+    return not names.isdisjoint({"twisted.internet.defer.CancelledError", "concurrent.futures._base.CancelledError"})
 
 
 def _find(method: Method, path: list[str]) -> object:

@@ -28,6 +28,7 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.typed.calls import (
+    STOPPING,
     TAG,
     Signature,
     call_type,
@@ -100,7 +101,7 @@ class TypedStateMachine:
     def __init__(self, machine: type[Machine]) -> None:
         """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
         self.machine = make(machine)
-        self.bug: tuple[Exception, list[str]] | None = None
+        self.bug: tuple[BaseException, list[str]] | None = None
         self._failing: set[object] = set()
         self._class = machine
         self._name = machine.__name__
@@ -165,9 +166,9 @@ class TypedStateMachine:
             if len(data) > MAX_DEPTH:
                 require_flat(data)
             call = self._calls.decode_exactly(data) if is_unwrapped else self._calls.decode(data)
-        except (MemoryError, RecursionError):
+        except STOPPING:
             raise
-        except Exception as error:
+        except BaseException as error:
             # Not only a `ValueError`: `__post_init__` of an argument's class may raise anything.
             if self._is_current and not is_deep(data) and (inner := unwrap(data)):
                 return self._carry_out(inner, as_command, True)
@@ -182,10 +183,10 @@ class TypedStateMachine:
             split = len(about.names) - len(about.keywords)
             named = dict(zip(about.keywords, values[split:], strict=False))
             return encode_result(about, method(machine, *values[:split], **named), self._is_current)
-        except (MemoryError, RecursionError):
+        except STOPPING:
             # These depend on the server. Another one may have carried out the command.
             raise
-        except Exception as error:
+        except BaseException as error:
             if isinstance(error, BUGS):
                 self.bug = error, lines_of(error)
             outcome = encode_error(error, self._is_current)
@@ -193,7 +194,7 @@ class TypedStateMachine:
             error.__traceback__ = None
             return outcome
 
-    def _refuse(self, data: bytes, error: Exception, is_unwrapped: bool) -> bytes:
+    def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
         try:
             tag = (TAG.decode_exactly(data) if is_unwrapped else TAG.decode(data)).tag
@@ -271,9 +272,9 @@ class TypedStateMachine:
         """
         try:
             result = convert(method(), *more)
-        except (MemoryError, RecursionError):
+        except STOPPING:
             raise
-        except Exception as error:
+        except BaseException as error:
             self.bug = error, lines_of(error)
             if method not in self._failing:
                 self._failing.add(method)
@@ -384,15 +385,6 @@ class TypedStateMachine:
         self._upgrades: dict[tuple[int, bool], bytes] = {}
         is_own = self._versions() == {path: schema.version for path, schema in self._own.items()}
         self.upgrade = None if is_own else self._make_upgrade(CURRENT, True)
-        for path, own in self._own.items() if is_own else ():
-            if self._schemas[path].digest and own.digest not in ("", self._schemas[path].digest):
-                self._log.warn(
-                    "the code of {name} has changed, and its version is still {version}. If a command now does "
-                    "something else, the data of the servers will differ. Then undo the change, and see "
-                    "docs/typed-machine.md#change-the-class",
-                    name=self._layout.parts[path].title,
-                    version=own.version,
-                )
 
     def _follow_calls(self, now: InForce) -> None:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
