@@ -74,6 +74,24 @@ def test_nothing_is_written_until_every_listed_server_has_answered(size):
     assert {node.identity.cluster_id for node in cluster.running()} == {first.cluster_id}
 
 
+@SIZES
+def test_a_server_that_has_answered_and_is_gone_is_not_ready(size):
+    """It may have got data since, or may come back with another disk."""
+    cluster = Cluster(size=size)
+    *early, gone, late = cluster.ids
+    cluster.start(*early, gone)
+    assert cluster.run_until(lambda: gone in cluster.servers["s1"].transport.identities())
+    cluster.crash(gone)
+    cluster.run(1)
+    # The last one has never met it, but each of the others has had an answer from all.
+    cluster.start(late)
+    cluster.run(3)
+    assert are_empty(cluster, *early, late)
+    assert f"a new cluster: {gone} doesn't answer (cannot connect). If" in why(cluster, "s1")
+    cluster.start(gone)
+    assert result(cluster, cluster.elect().propose(b"x")) == 1
+
+
 @pytest.mark.parametrize("other", [{"listed": ("s1", "s3")}, {"listed": ()}, {"cluster_id": "another name"}])
 def test_a_server_with_another_list_is_named_and_may_be_corrected(other):
     cluster = Cluster()

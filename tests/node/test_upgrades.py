@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import attrs
+
 from txraft.core.change import Change
 from txraft.core.levels import Level
+from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.versions import VERSION
 from txraft.testing.world.cluster import Cluster
+from txraft.testing.world.network import SimulatedTransport
 
 
 class OldMachine(KeyValueMachine):
@@ -90,6 +94,30 @@ def test_an_upgrade_that_was_lost_is_proposed_again():
     cluster.elect().transfer_leadership(leader_id)
     cluster.run(1)
     assert versions(cluster) == {VERSION}
+
+
+def test_checksums_wait_for_a_member_that_runs_0_2(monkeypatch):
+    """`is_old` alone is release 0.1, which is behind at every level."""
+    hello_to = SimulatedTransport.hello_to
+
+    def hello_of_0_2(transport, receiver_id):
+        return encode_hello(attrs.evolve(decode_hello(hello_to(transport, receiver_id)), knows_users=True))
+
+    monkeypatch.setattr(SimulatedTransport, "hello_to", hello_of_0_2)
+    cluster = Cluster()
+    cluster.servers["s3"].is_old = True
+    cluster.start()
+    cluster.elect()
+    # So that a server of this release leads.
+    cluster.crash("s3")
+    cluster.run(1)
+    leader = cluster.elect()
+    cluster.start("s3")
+    leader.propose(b"x")
+    cluster.run(1)
+    assert (leader.upgrades.behind(Level.V0_2), leader.upgrades.behind(Level.V0_3)) == ([], ["s3"])
+    assert [node.upgrades.active_level for node in cluster.running()] == [Level.V0_2] * 3
+    assert not any(node.raft.log.chain.last for node in cluster.running())
 
 
 def test_checksums_begin_when_the_last_member_is_upgraded_and_then_stay():

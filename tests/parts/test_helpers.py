@@ -22,7 +22,7 @@ from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from txraft import Machine, command, serve
 from txraft.client import AsyncClient, DeferredClient, Remote, connect
 from txraft.errors import Unavailable
-from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases, working
+from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, holding, leases, working
 from txraft.server.embedding import LoopReactor
 
 SHORT = seconds(1)
@@ -230,6 +230,61 @@ def test_a_holder_knows_by_its_own_clock_that_a_pause_may_have_cost_the_lock(
         seen = lock.is_held
         monkeypatch.undo()
         assert (seen, lock.is_held, shop.locks.owner(name)) == (False, False, leases.process_name())
+
+
+class SlowAnswers:
+    """Stops the holders' clock at `now`. The answers to one command take `DELAY_S`, and other renewals fail."""
+
+    DELAY_S = 40
+    LEASE = seconds(100)
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, command: Callable[..., object]) -> None:
+        self.now = 0.0
+        real = Remote.call
+
+        async def call(remote: Remote, method: Any, /, *args: object) -> object:
+            called = method.method.__name__.rpartition(".")[2]
+            if called == "renew" != command.__name__:
+                raise Unavailable("no renewal")
+            result = await real(remote, method, *args)
+            self.now += self.DELAY_S * (called == command.__name__)
+            return result
+
+        monkeypatch.setattr(Remote, "call", call)
+        for module in (leases, holding, working):
+            monkeypatch.setattr(module, "clock", lambda: self.now)
+
+    def held_at(self, is_held: Callable[[], bool], *times: float) -> list[bool]:
+        found = []
+        for self.now in times:
+            found.append(is_held())
+        return found
+
+
+def test_the_lease_of_a_lock_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
+    """The servers may have begun it at once. From a late answer, it would last until the next holder has the lock."""
+    slow = SlowAnswers(monkeypatch, Locks.acquire)
+    with contextlib.suppress(LockLost), shop.locks.hold(name, lease=slow.LEASE) as lock:
+        seen = slow.now, slow.held_at(lambda: lock.is_held, 89, 91)
+    assert seen == (slow.DELAY_S, [True, False])
+
+
+def test_the_lease_of_a_job_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
+    shop.mails.put("a", queue=name)
+    slow = SlowAnswers(monkeypatch, Jobs.claim)
+    with contextlib.closing(iter(shop.mails.work(name, lease=slow.LEASE))) as loop, next(loop) as job:
+        seen = slow.now, slow.held_at(lambda: job.is_held, 89, 91)
+    assert seen == (slow.DELAY_S, [True, False])
+
+
+def test_a_renewed_lease_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
+    token = shop.locks.acquire(name, "claim")
+    slow = SlowAnswers(monkeypatch, Locks.renew)
+    lease, slow.now = leases.Lease(slow.LEASE, asked=0), 30
+    lease.renew(Remote.of(shop.locks), None, shop.locks.renew, name, token, slow.LEASE)
+    shop.locks.release(name, "claim")
+    assert slow.now == 30 + slow.DELAY_S
+    assert slow.held_at(lambda: lease.until(leases.TRUSTED) > 0, 30 + 89, 30 + 91) == [True, False]
 
 
 def test_a_holder_is_called_back_while_the_cluster_is_down(server: Server, shop: Shop, name: str) -> None:
@@ -501,8 +556,9 @@ def test_a_worker_and_a_waiter_outlast_an_outage(server: Server, shop: Shop, nam
         with server.down():
             is_down.set()
             tasks.append(pool.submit(hold))
-            with pytest.raises(Unavailable):
-                impatient.locks.hold(name, timeout=timedelta()).__enter__()
+            # A new client. One with a connection from before the outage sends its command there: `OutcomeUnknown`.
+            with connect(Shop, server.address, timeout=0.3) as new, pytest.raises(Unavailable):
+                new.locks.hold(name, timeout=timedelta()).__enter__()
             for who in ("a worker", f"the waiter for the lock {name!r}"):
                 wait_until(lambda: f"{who} can't reach the cluster" in caplog.text, "a warning")  # noqa: B023
         shop.mails.put("b", queue=name)
