@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 import pathlib
@@ -22,27 +23,42 @@ RAFTCTL = (sys.executable, "-m", "txraft.admin.cli.raftctl")
 RECONFIGURE = (sys.executable, "-m", "txraft.admin.cli.reconfigure")
 
 
-# Below the range from which the system takes the ports of outgoing connections: one of those may take any port there at
-# any time, also one that was free a moment ago.
-_OUR_PORTS = range(10_000, 32_000)
+def _our_ports() -> list[int]:
+    """
+    The ports of this process. A port looks free until its server has started, and again while that restarts.
+
+    So the workers of pytest-xdist have different ones: of each hundred, every worker has twenty.
+    """
+    # Below the range from which the system takes the ports of outgoing connections: one of those may take any port
+    # there at any time, also one that was free a moment ago.
+    ports = range(10_000, 32_000)
+    worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
+    return [port for port in ports if not worker or port // 20 % 5 == int(worker) % 5]
+
+
+_OUR_PORTS = _our_ports()
+_given: collections.deque[int] = collections.deque(maxlen=500)
+"""The ports that were given out last. The servers that got them may have yet to start."""
+
+
+def _take(offsets: Sequence[int]) -> int:
+    """Return a port from which the ports at these offsets are ours and free."""
+    while True:
+        first = random.SystemRandom().choice(_OUR_PORTS)
+        ports = [first + offset for offset in offsets]
+        if all(port in _OUR_PORTS and port not in _given for port in ports) and _are_free(ports):
+            _given.extend(ports)
+            return first
 
 
 def free_ports(count: int) -> list[int]:
     """Ports that nobody uses now."""
-    ports: list[int] = []
-    while len(ports) < count:
-        port = random.SystemRandom().choice(_OUR_PORTS)
-        if port not in ports and _are_free([port]):
-            ports.append(port)
-    return ports
+    return [_take([0]) for _ in range(count)]
 
 
 def free_base_port(servers: int = 3) -> int:
     """A port for `raftctl dev --base-port`: it takes some from there on, and 100 and 200 above that."""
-    while True:
-        base_port = random.SystemRandom().choice(_OUR_PORTS)
-        if _are_free([base_port + more + number for more in (0, 100, 200) for number in range(servers)]):
-            return base_port
+    return _take([more + number for more in (0, 100, 200) for number in range(servers)])
 
 
 def _are_free(ports: Sequence[int]) -> bool:
