@@ -12,11 +12,11 @@ check:
 	$(PYTHON) -m pytest -q -m "not process" $(SLOWER:%=--ignore=%)
 	@echo 'Also left out: the tests that start real servers, and $(SLOWER). `pytest` runs them.'
 
-# Everything that a commit must pass, in a new environment.
+# The gate: everything that a commit must pass, in a new environment.
 all:
 	bash .ci/run
 
-# Fresh seeds, long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts]'
+# Fresh seeds, the other long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 

@@ -36,6 +36,14 @@ def pytest_configure(config: pytest.Config) -> None:
         hypothesis.settings.load_profile("quick")
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Add the marks that follow from others, so that no test stays out of the gate because one was forgotten."""
+    if item.get_closest_marker("soak"):
+        item.add_marker("long")
+    if item.get_closest_marker("long") and item.nodeid.startswith(("tests/process/", "tests/releases/")):
+        item.add_marker("process")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the long tests, unless they were asked for: by `--long`, or by a file or test that was named."""
     named = [config.rootpath / argument.partition("::")[0] for argument in config.args]
@@ -59,7 +67,7 @@ def pytest_testnodedown(node: Any) -> None:
 def pytest_unconfigure(config: pytest.Config) -> None:
     count = config.stash.get(LEFT_OUT, 0)
     if count and not hasattr(config, "workerinput"):
-        print(f"{count} long tests were left out. `make soak` runs them, and so does `pytest --long`.")
+        print(f"{count} long tests were left out. `pytest --long` runs them; `make all` and `make soak` share them.")
 
 
 @pytest.fixture(autouse=True)

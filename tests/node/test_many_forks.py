@@ -122,7 +122,7 @@ class ManyForks(TestCase):
         machine.restore(chunks)
         return machine
 
-    @pytest.mark.long
+    @pytest.mark.soak
     async def test_a_thousand_children_write_snapshots_and_none_hangs(self) -> None:
         taker = self.taker(silence_s=60)
         writes, began = self.busy.writes, self.machine.applied_index

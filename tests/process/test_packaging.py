@@ -86,7 +86,7 @@ def test_a_wheel_serves_and_finds_a_third_partys_plugin(new: Environment) -> Non
 
 
 @pytest.mark.process
-@pytest.mark.long
+@pytest.mark.soak
 def test_an_editable_install_and_a_checkout_find_a_third_partys_plugin(new: Environment) -> None:
     counter = new.checkout / "examples" / "counter"
     new.shell("pip install -e . && pip install -e ./examples/counter", new.checkout)

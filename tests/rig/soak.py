@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 ROOT = pathlib.Path(__file__).parents[2]
 OUTPUT = ROOT / "build" / "soak"
 GATE = ("tests/testing/test_campaign.py", "tests/rig/test_mutants.py")
-"""The long tests of these files are in the gate."""
+"""The long tests of these files are in the gate. So are those with real processes, unless they are marked `soak`."""
 
 
 class Stage:
@@ -82,8 +82,9 @@ def lowest(stage: Stage) -> str:
 
 
 def long(stage: Stage) -> str:
-    """The tests that are marked `long`, the upgrades from earlier releases first."""
-    return stage.pytest(sys.executable, "--long", "-m", "long", *(f"--ignore={path}" for path in GATE))
+    """The long tests that the gate leaves out."""
+    marks = "soak or (long and not process)"
+    return stage.pytest(sys.executable, "--long", "-m", marks, *(f"--ignore={path}" for path in GATE))
 
 
 def bugs(stage: Stage) -> str:
