@@ -29,6 +29,7 @@ from txraft.core.membership import NOBODY, Membership
 from txraft.errors import StorageError, TxraftError
 from txraft.storage.files import FileSystem
 from txraft.storage.stopped import StoppedLog, StoppedServer
+from txraft.util.streams import open_closed_streams
 
 CHOP_WARNING = (
     "Warning: this server may have acknowledged these entries to clients or to the leader. In a cluster of several "
@@ -139,6 +140,7 @@ def _read_line() -> str:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `log_reader`. Return the exit status."""
+    open_closed_streams()
     parser = argparse.ArgumentParser(
         prog="log_reader", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -14,6 +14,7 @@ from collections.abc import Container, Sequence
 from txraft import __version__
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.errors import TxraftError
+from txraft.util.streams import open_closed_streams
 
 COMMANDS = {
     "health": ("txraft.admin.cli.status", "say whether the cluster is well, and what to do"),
@@ -111,6 +112,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `raftctl`. Return the exit status: 0 success, 1 failure, 2 wrong command line."""
+    open_closed_streams()
     options = parse(arguments)
     try:
         status: int = options.run(options)
