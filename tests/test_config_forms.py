@@ -226,6 +226,13 @@ def test_a_misspelt_variable_is_named():
         assert warning.startswith(f"{name}: this variable is ignored")
 
 
+def test_variables_of_the_key_value_store_do_not_count_for_another_machine():
+    config = parse(TXRAFT_STATE_MACHINE="bank", TXRAFT_KV_INTERFACE="0.0.0.0", TXRAFT_KV_ADDRESS="n1:8877")
+    assert ([*config.places], config.machine_options, config.warnings) == (["state_machine"], {}, ())
+    assert "is a key of the state machine kv" in problem("state_machine=bank\nkv_interface=0.0.0.0")
+    assert "kv_interfac" in problem(TXRAFT_KV_INTERFAC="0.0.0.0")
+
+
 def test_an_empty_variable_is_not_set_but_an_empty_data_dir_is_refused():
     assert parse("rpc_port=1", TXRAFT_RPC_PORT="").rpc_port == 1
     assert "has no value" in problem(TXRAFT_DATA_DIR="")

@@ -20,7 +20,7 @@ import attrs
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides, plain_name
-from txraft.config.values import PATH, Key, show_size, unknown_key
+from txraft.config.values import PATH, Key, NotInDns, show_size, unknown_key
 from txraft.errors import ConfigError
 from txraft.net.addresses import (
     UnknownName,
@@ -54,10 +54,6 @@ _PORTS = (
 _SAME_PORT = "{0} and {1} are the same port on the same address; change one of them"
 
 _MachineKeys = Callable[[str], Mapping[str, Key] | None]
-
-
-class NotInDns(ConfigError):
-    """This server's own name can't be resolved. In a container that has just started, it soon may be."""
 
 
 @attrs.frozen
@@ -363,13 +359,17 @@ class _Reading:
                 raise ConfigError(unknown_key(name, self.machine_keys))
             self.machine_keys[name].parse(name, text)
         except ConfigError as error:
-            self.refuse(error.problem, name)
+            kind = NotInDns if isinstance(error, NotInDns) else ConfigError
+            self.problems.append(kind(error.problem, self.where(name)))
 
     def _refuse_unknown(self, name: str, machine: str, machine_name: Callable[[str], str | None]) -> None:
         known = [*KEYS, *(self.machine_keys or ())]
         similar = difflib.get_close_matches(name, [*known, f"{machine}_port"], n=1, cutoff=0.75)
         if not self.found[name].is_variable:
             self.refuse(_unknown_key(name, known, machine, machine_name), name)
+        elif name.startswith(f"{KEYS['state_machine'].default}_"):
+            # One image or manifest may serve every state machine. The user has chosen another one than the default.
+            del self.found[name]
         elif similar:
             self.refuse(f"unknown variable; did you mean {PREFIX}{similar[0].upper()}?", name)
         else:

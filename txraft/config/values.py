@@ -17,7 +17,14 @@ from typing import Any
 import attrs
 
 from txraft.errors import ConfigError
-from txraft.net.addresses import format_address, hidden_loopback, interface_address, is_wildcard, parse_address
+from txraft.net.addresses import (
+    UnknownName,
+    format_address,
+    hidden_loopback,
+    interface_address,
+    is_wildcard,
+    parse_address,
+)
 
 _WHOLE = re.compile(r"[+-]?(\d{1,18}|[1-9]\d{0,2}([_, ]\d{3}){1,5})", re.ASCII)
 _AMOUNT = re.compile(r"(-?\d{1,15}(?:\.\d{1,9})?|\.\d{1,9})\s*([a-z]+)", re.ASCII)
@@ -45,6 +52,10 @@ _TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}
 _NO_PART_OF_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|--|\w+=)""")
 """What is more likely a comment, another setting or a stray quote than a part of a file's name."""
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+
+
+class NotInDns(ConfigError):
+    """A host name or a network interface of this server has no address. At boot, it may soon have one."""
 
 
 @attrs.frozen
@@ -90,7 +101,8 @@ class Key:
             return self.kind.parse(expand(unwrap(text, self.kind)))
         except ValueError as error:
             shown = text if text.isprintable() else ascii(text)
-            raise ConfigError(f"{name}={shown} {error}") from None
+            kind = NotInDns if isinstance(error, UnknownName) else ConfigError
+            raise kind(f"{name}={shown} {error}") from None
 
     def doubt(self, name: str, text: str) -> str:
         """Return a sentence if a valid `text` probably isn't what the user meant, else an empty string."""
@@ -343,8 +355,9 @@ def _parse_loopback(text: str) -> str:
 def _parse_interface(text: str) -> str:
     try:
         return text if is_wildcard(text) else interface_address(text)
-    except ValueError:
-        raise ValueError("is not a network interface, an IP address or a host name of this machine") from None
+    except ValueError as error:
+        kind = UnknownName if isinstance(error, UnknownName) else ValueError
+        raise kind("is not a network interface, an IP address or a host name of this machine") from None
 
 
 def _doubt_interface(host: str) -> str:

@@ -21,7 +21,7 @@ MAX_HOST_BYTES = 253
 
 
 class UnknownName(ValueError):
-    """A host name can't be resolved."""
+    """A name has no address: that of a host can't be resolved, or a network interface has none. This may change."""
 
 
 def parse_address(text: str, default_port: int | None) -> tuple[str, int]:
@@ -164,4 +164,4 @@ def _ipv6_address(interface: str, table: Path = Path("/proc/net/if_inet6")) -> s
         candidate = ipaddress.IPv6Address(int(address, 16))
         if name == interface and not candidate.is_link_local:
             return str(candidate)
-    raise ValueError(f"network interface {interface!r} has no address: give it one, or choose another interface")
+    raise UnknownName(f"network interface {interface!r} has no address: give it one, or choose another interface")

@@ -7,11 +7,12 @@ import math
 import os
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.application.service import Service
+from twisted.application.internet import TCPServer
+from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
@@ -74,6 +75,7 @@ class Server:
     :ivar parts: everything that has to be started, in this order.
     :ivar warnings: returns sentences about its encryption, for `why`.
     :ivar effects: what to do for each key that takes effect without a restart. See `Reload`.
+    :ivar hosts: the addresses on which it will listen, for `require_addresses`.
     """
 
     node: RaftNode
@@ -83,6 +85,7 @@ class Server:
     parts: Sequence[Part]
     warnings: Callable[[], Sequence[str]] = tuple
     effects: Mapping[str, Callable[[Config], None]] = attrs.Factory(dict)
+    hosts: Sequence[tuple[str, str]] = ()
 
 
 def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
@@ -133,7 +136,34 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
-    return Server(node, transport, http, tls, parts, warnings, renewal.effects)
+    return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
+
+
+def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]]:
+    """Return the address of each port that is on, after the setting that names the address."""
+    keyed = [
+        ("rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface", config.rpc_bind_ip, config.rpc_port),
+        ("http_bind_ip", config.http_bind_ip, config.http_server_port),
+        ("metrics_bind_ip", config.metrics_bind_ip, config.metrics_port),
+        ("manhole_bind_ip", config.manhole_bind_ip, config.manhole_port),
+        ("manhole_ssh_bind_ip", config.manhole_ssh_bind_ip, config.manhole_ssh_port),
+    ]
+    found = [(key, host) for key, host, port in keyed if host and port is not None]
+    own_key = f"{machine}_interface" if f"{machine}_interface" in config.places else "state_machine"
+    found += [(own_key, host) for host in _hosts_of(front_end)]
+    return [(f"{config.places[key]}: {key}" if key in config.places else key, host) for key, host in found]
+
+
+def _hosts_of(service: Any) -> Iterator[str]:
+    """Yield the addresses on which a plugin's service and its children will listen, as far as they show them."""
+    if hasattr(service, "listens_on"):
+        yield service.listens_on[0]
+    elif isinstance(service, TCPServer):
+        # The arguments are those of `listenTCP`: port, factory, backlog, interface.
+        yield from service.args[3:4] or [service.kwargs.get("interface", "")]
+    if isinstance(service, MultiService):
+        for child in service:
+            yield from _hosts_of(child)
 
 
 def make_operations(

@@ -19,7 +19,7 @@ from twisted.application.service import Service
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
-from twisted.internet.threads import blockingCallFromThread
+from twisted.internet.threads import blockingCallFromThread, deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -33,8 +33,8 @@ from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.server import processes
-from txraft.server.assembly import make_server
+from txraft.server import late_addresses, processes
+from txraft.server.assembly import Server, make_server
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
@@ -53,6 +53,11 @@ LOCKING_S = 3.0
 """How long a worker that has bound the ports may take to lock the data directory."""
 
 _log = Logger()
+
+
+def _waiting(may_wait: bool = True) -> late_addresses.Waiting:
+    limit_s = late_addresses.WAIT_S if may_wait else 0
+    return late_addresses.Waiting(lambda sentence: _log.warn("{sentence}", sentence=sentence), limit_s)
 
 
 class RaftService(Service):
@@ -104,14 +109,21 @@ class RaftService(Service):
         """
         Start the server. It needs some time to find or elect a leader, and calls wait for that.
 
+        If this host lacks one of the server's addresses, as at boot, this blocks for up to two minutes. It doesn't
+        wait if the reactor is already running.
+
         :raises CannotStart: the configuration is wrong, a port is in use, or the data can't be used.
         """
-        plan = self._plan()
-        self._start_server(plan)
+        self._prepare()
+        waiting = _waiting(may_wait=not getattr(self._reactor, "running", True))
+        plan = waiting.until(self._plan)
+        made = make_server(plan, self._reactor)
+        waiting.until(partial(late_addresses.require_addresses, made.hosts))
+        self._start_server(plan, made)
         self._start_client(plan)
         super().startService()
 
-    def _plan(self) -> Plan:
+    def _prepare(self) -> None:
         if self._server is not None or not self._stopped.called:
             raise CannotStart("this server is still running; wait for the Deferred that stopService returns")
         if self._reactor is None:
@@ -120,14 +132,16 @@ class RaftService(Service):
             self._reactor = reactor
         self._pid = os.getpid()
         forward_log()
+
+    def _plan(self) -> Plan:
         try:
             plugin = plugin_of(self._machine, repr(self._machine))
             return make_plan(self._path, self._overrides, plugin)
         except (ConfigError, CannotStart) as error:
-            raise CannotStart(str(error).replace("--set ", "the argument ")) from None
+            kind = type(error) if isinstance(error, CannotStart) else CannotStart
+            raise kind(str(error).replace("--set ", "the argument ")) from None
 
-    def _start_server(self, plan: Plan) -> None:
-        made = make_server(plan, self._reactor)
+    def _start_server(self, plan: Plan, made: Server) -> None:
         self.node = made.node
         self._server = ServerService(
             made.node, made.parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
@@ -296,8 +310,9 @@ def serve(
 
     Or without a file: `serve(Bank, data_dir="bank-data")`.
 
-    The start raises `CannotStart`. See `RaftService`, also for the parameters. The ports of a `txraft.frontend.Plugin`
-    open. Those of other plugins stay closed; call `server.node.propose` instead.
+    The start raises `CannotStart`. If this host lacks one of the server's addresses, as at boot, the start first waits
+    for up to two minutes. See `RaftService` for the parameters. The ports of a `txraft.frontend.Plugin` open. Those of
+    other plugins stay closed; call `server.node.propose` instead.
     """
     return AsyncServer(RaftService(path, machine, None, user, password, **settings))
 
@@ -322,8 +337,10 @@ class AsyncServer:
         self._home, self._standby = HomeLoop(), None
         self._reactor = service._reactor = LoopReactor(self._home.loop)
         try:
-            plan = service._plan()
-            if owner := await self._start_or_join(plan):
+            service._prepare()
+            waiting = _waiting()
+            plan = await waiting.until_async(service._plan, self._repeat)
+            if owner := await self._start_or_join(plan, waiting):
                 _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
                 self._standby = asyncio.create_task(self._take_over(plan))
             service._start_client(plan)
@@ -332,12 +349,20 @@ class AsyncServer:
             raise
         return self
 
-    async def _start_or_join(self, plan: Plan) -> int | None:
+    async def _repeat(self, after_s: float, step: Callable[[], R]) -> R:
+        """Repeat a step of the start. It runs in a thread, because DNS is slow while the network is down."""
+        await asyncio.sleep(after_s)
+        return await _outcome_of(partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool(), step))
+
+    async def _start_or_join(self, plan: Plan, waiting: late_addresses.Waiting) -> int | None:
         """Start the server, and return None. Or return the process id of another worker that runs it."""
-        deadline = self._reactor.seconds() + LOCKING_S
+        deadline = None
         while True:
+            made = make_server(plan, self._reactor)
+            await waiting.until_async(partial(late_addresses.require_addresses, made.hosts), self._repeat)
+            deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:
-                self._service._start_server(plan)
+                self._service._start_server(plan, made)
                 return None
             except CannotStart as error:
                 may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
@@ -351,7 +376,7 @@ class AsyncServer:
     async def _take_over(self, plan: Plan) -> FatalError | None:
         """Run the server when no other worker does. Return why that has failed, or None."""
         try:
-            while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan):
+            while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan, _waiting()):
                 await asyncio.sleep(POLL_S)
         except CannotStart as error:
             _log.critical("this worker can't take over the server: {error}", error=str(error))

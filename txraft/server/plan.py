@@ -11,11 +11,12 @@ import attrs
 from txraft.config import report
 from txraft.config.keys import Config
 from txraft.config.plugins import declared_keys, find_state_machine
-from txraft.config.reading import NotInDns, load_config
-from txraft.config.values import Key
+from txraft.config.reading import load_config
+from txraft.config.values import Key, NotInDns
 from txraft.errors import CannotStart
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
+from txraft.server.late_addresses import LateAddress
 
 
 @attrs.frozen
@@ -30,16 +31,13 @@ class Plan:
         return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, Plugin) else ())]
 
 
-class NotYetInDns(CannotStart):
-    """Nothing is wrong with the configuration, but this server's own name can't be resolved."""
-
-
 def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMachinePlugin | None = None) -> Plan:
     """
     Read and check the configuration. For `path` and `overrides`, see `load_config`.
 
     :param plugin: the state machine; None for the one that the configuration names.
     :raises CannotStart: the configuration has errors. The message has one line for each.
+    :raises LateAddress: the only errors are names of this server that have no address.
     """
     # Without the cache, Twisted would log a broken plugin several times.
     find = functools.cache(lambda wanted: plugin or find_state_machine(wanted))
@@ -50,7 +48,7 @@ def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMac
     try:
         config = load_config(path, overrides, lambda wanted: str(find(wanted).name), machine_keys=keys)
     except ExceptionGroup as problems:
-        kind = NotYetInDns if all(isinstance(problem, NotInDns) for problem in problems.exceptions) else CannotStart
+        kind = LateAddress if all(isinstance(problem, NotInDns) for problem in problems.exceptions) else CannotStart
         raise kind("\n".join(str(problem) for problem in problems.exceptions)) from None
     if path is not None and not config.places and not overrides and not os.path.exists(config.core_map_file):
         raise CannotStart(

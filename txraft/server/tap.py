@@ -7,11 +7,12 @@ module doesn't import the reactor at the top. Nor does it import the server ther
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import math
 import os
 import sys
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from twisted import copyright
@@ -32,20 +33,17 @@ from txraft.config.reading import load_config
 from txraft.config.reference import render_reference
 from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
-from txraft.server import logs
+from txraft.server import late_addresses, logs
 from txraft.server.open_files import raise_open_files_limit
 from txraft.server.signals import Reload, handle_signals, open_log
 from txraft.server.supervision import remove_stale_pid_file
 from txraft.server.without_tls import import_twisted_without_tls
 from txraft.storage.writer import MAX_WAIT_S
+from txraft.util.streams import open_closed_streams
 
 if TYPE_CHECKING:
     from txraft.server.assembly import Server
     from txraft.server.plan import Plan
-
-DNS_WAIT_S = 120.0
-"""How long to wait for this server's own name. Kubernetes may remember for 30 s that a name is unknown."""
-DNS_RETRY_S = 0.5
 
 
 class Options(usage.Options):
@@ -61,9 +59,13 @@ class Options(usage.Options):
     ]
 
     def __init__(self) -> None:
+        open_closed_streams()
         super().__init__()
         self.overrides: list[str] = []
         self.plan: Plan | None = None
+        # systemd has a limit of its own. It starts the server again after that, but not after exit status 1.
+        limit_s = math.inf if os.environ.get("NOTIFY_SOCKET") else late_addresses.WAIT_S
+        self.waiting = late_addresses.Waiting(_tell, limit_s)
 
     def opt_set(self, setting: str) -> None:
         """key=value replaces the value in the file or the environment, and key= removes it. Can be repeated."""
@@ -92,10 +94,8 @@ class Options(usage.Options):
         # Without a parent, another program runs this server. The logger of `--logger` is a user's code.
         if self.parent is not None and not self.parent.get("logger"):
             import_twisted_without_tls(self["config"], self.overrides)
-        try:
-            self.plan = self._make_plan(0 if self["check-config"] or self["list-keys"] else DNS_WAIT_S)
-        except CannotStart as error:
-            raise SystemExit(str(error)) from None
+        with _or_exit():
+            self.plan = self._make_plan()
         if self["list-keys"]:
             print(render_reference({"state_machine": self.plan.config.state_machine}), end="")
             sys.exit(0)
@@ -105,21 +105,28 @@ class Options(usage.Options):
         if self.parent is not None and self.parent["pidfile"]:
             remove_stale_pid_file(self.parent["pidfile"])
 
-    def _make_plan(self, wait_s: float) -> Plan:
-        """Try for `wait_s` while this server's own name isn't in DNS."""
-        from txraft.server.plan import NotYetInDns, make_plan
+    def _make_plan(self) -> Plan:
+        from txraft.server.plan import make_plan
 
-        deadline, has_told = time.monotonic() + wait_s, False
-        while True:
-            try:
-                return make_plan(self["config"], self.overrides)
-            except NotYetInDns as error:
-                if time.monotonic() >= deadline:
-                    raise
-                if not has_told:
-                    print(f"{error}; trying again for {wait_s:g} s", file=sys.stderr, flush=True)
-                has_told = True
-            time.sleep(DNS_RETRY_S)
+        if self["check-config"] or self["list-keys"]:
+            return make_plan(self["config"], self.overrides)
+        return self.waiting.until(lambda: make_plan(self["config"], self.overrides))
+
+
+def _tell(sentence: str) -> None:
+    """Say why the start waits. The log isn't open yet."""
+    print(sentence, file=sys.stderr, flush=True)
+
+
+@contextlib.contextmanager
+def _or_exit() -> Iterator[None]:
+    """End the process without a traceback if the server can't start, or if the user interrupts the start."""
+    try:
+        yield
+    except CannotStart as error:
+        raise SystemExit(str(error)) from None
+    except KeyboardInterrupt:
+        raise SystemExit("interrupted") from None
 
 
 def check(plan: Plan) -> list[str]:
@@ -142,15 +149,13 @@ def check(plan: Plan) -> list[str]:
 def _make_or_exit(plan: Plan, reactor: Any) -> Server:
     from txraft.server.assembly import make_server
 
-    try:
+    with _or_exit():
         return make_server(plan, reactor, MAX_WAIT_S)
-    except CannotStart as error:
-        raise SystemExit(str(error)) from None
 
 
 def makeService(options: Options) -> IService:
     """
-    Return the server as a service, not started yet.
+    Return the server as a service, not started yet. Wait until this host has the addresses of its ports.
 
     :raises SystemExit: the server can't be made. See `make_server`.
     """
@@ -160,6 +165,8 @@ def makeService(options: Options) -> IService:
 
     assert options.plan is not None, "postOptions comes first"
     server = _make_or_exit(options.plan, reactor)
+    with _or_exit():
+        options.waiting.until(lambda: late_addresses.require_addresses(server.hosts))
     reload = Reload(options.plan.config, config_reader(options, reactor), server.effects)
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     return ServerProcess(reactor, server.node, server.parts, join)
