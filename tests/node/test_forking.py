@@ -100,6 +100,17 @@ class ForkerTests(TestCase):
 
         await Forker(reactor, silence_s=2).run(job)
 
+    async def test_a_pause_of_the_parent_is_no_silence_of_the_child(self) -> None:
+        def job(alive: Callable[[], None]) -> None:
+            while not self.path.exists():
+                time.sleep(0.01)
+                alive()
+
+        done = Forker(reactor, silence_s=1).run(job)
+        # Timers run right after such a call, before anything is read.
+        reactor.callFromThread(lambda: (time.sleep(1.1), reactor.callLater(0.2, self.path.touch)))
+        await done
+
     async def test_cancelling_kills_the_child(self) -> None:
         done = self.forker.run(lambda alive: time.sleep(1000))
         done.cancel()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import os
+import select
 import signal
 import warnings
 from collections.abc import Callable
@@ -141,6 +142,12 @@ def _report(text: bytes) -> None:
         return
 
 
+def _is_readable(descriptor: int) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
+
+
 @implementer(IReadDescriptor)
 class _Child:
     """The parent's side of a child: reads its reports until it exits."""
@@ -183,7 +190,11 @@ class _Child:
         self._ended()
 
     def _silent(self) -> None:
-        self._kill(f"silent for {self._silence_s:g} s")
+        # If this process was paused, its timers run before it reads what the child has reported meanwhile.
+        if _is_readable(self._reports):
+            self._watchdog = self._reactor.callLater(self._silence_s, self._silent)
+        else:
+            self._kill(f"silent for {self._silence_s:g} s")
 
     def _kill(self, why: str) -> None:
         # The child wasn't reaped yet, so its pid can't belong to another process.
