@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from txraft.kv.store import digest as module
 from txraft.kv.store.entries import Op, pack_fields, pack_set, pack_set_expiring
 from txraft.kv.store.machine import KeyValueMachine
 
@@ -44,3 +45,21 @@ def test_long_values_count_as_much_work():
     counts = []
     machine_after(pack_set(b"a", bytes(1 << 20))).digest(counts.append)
     assert sum(counts) > 1000
+
+
+def test_many_keys_are_sorted_in_steps_that_show_progress(monkeypatch):
+    numbers = [str(number * 7 % 300) for number in range(300)]
+    pairs = " ".join(f"{number} {number}" for number in numbers)
+    keys = [pack_set_expiring(number.encode(), b"", 9) for number in numbers]
+    machine = machine_after(*keys, f"hset h {pairs}", f"zadd z {pairs}", f"sadd s {pairs}")
+    expected, silences = digest(machine), [0]
+
+    def counted(items):
+        result = sorted(items)
+        silences[-1] += len(result)
+        return result
+
+    monkeypatch.setattr(module, "_RUN", 50)
+    monkeypatch.setattr(module, "sorted", counted, raising=False)
+    assert machine.digest(lambda count: silences.append(0)) == expected
+    assert max(silences) == 50

@@ -8,7 +8,8 @@ depend on the release that wrote a snapshot.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+import heapq
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from typing import Any
 
@@ -18,6 +19,7 @@ METHOD = "kv 1"
 """Change this whenever a state gets another digest. Otherwise, a rolling upgrade raises a false alarm."""
 
 _BATCH = 256
+_RUN = 1 << 17
 _BYTES_PER_VALUE = 200
 """To hash this many bytes takes as long as to visit one value."""
 
@@ -25,11 +27,23 @@ Progress = Callable[[int], None]
 
 _encode = msgspec.msgpack.Encoder().encode
 
-_ITEMS: dict[bytes, Callable[[Any], Iterable[object]]] = {
-    b"hash": lambda value: ((name, value[name]) for name in sorted(value)),
-    b"set": sorted,
+
+def _sorted(names: Collection[bytes], progress: Progress) -> Iterable[bytes]:
+    """Like `sorted`, but in steps: to sort millions at once takes so long that a child would be killed as silent."""
+    if len(names) <= _RUN:
+        return sorted(names)
+    runs, remaining = [], iter(names)
+    while run := sorted(islice(remaining, _RUN)):
+        progress(len(run))
+        runs.append(run)
+    return heapq.merge(*runs)
+
+
+_ITEMS: dict[bytes, Callable[[Any, Progress], Iterable[object]]] = {
+    b"hash": lambda value, progress: ((name, value[name]) for name in _sorted(value, progress)),
+    b"set": _sorted,
     # Adding 0.0 turns -0.0 into 0.0.
-    b"zset": lambda value: ((member, score + 0.0) for member, score in sorted(value.scores.items())),
+    b"zset": lambda value, progress: ((name, value.scores[name] + 0.0) for name in _sorted(value.scores, progress)),
 }
 """By the name of a type: the items of a collection, in an order that depends only on them."""
 
@@ -44,12 +58,12 @@ def digest_of(
         if type(value) is bytes:
             return key, value
         progress(len(value))
-        return key, value.type_name, _hash(_ITEMS[value.type_name](value), progress)
+        return key, value.type_name, _hash(_ITEMS[value.type_name](value, progress), progress)
 
     progress(len(state) + len(deadlines))
     return {
-        "keys and values": _hash(map(pair, sorted(state)), progress),
-        "expiry times": _hash(((key, deadlines[key]) for key in sorted(deadlines)), progress),
+        "keys and values": _hash(map(pair, _sorted(state, progress)), progress),
+        "expiry times": _hash(((key, deadlines[key]) for key in _sorted(deadlines, progress)), progress),
         "scripts": _hash(sorted(scripts), progress),
     }
 
@@ -58,6 +72,6 @@ def _hash(items: Iterable[object], progress: Progress) -> bytes:
     hashed, remaining = hashlib.blake2b(digest_size=16), iter(items)
     while batch := [*islice(remaining, _BATCH)]:
         data = _encode(batch)
-        progress(len(data) // _BYTES_PER_VALUE)
+        progress(max(len(data) // _BYTES_PER_VALUE, len(batch) // 4))
         hashed.update(data)
     return hashed.digest()
