@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from random import Random
 from typing import Any, Generic, TypeVar
 
+import msgspec
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
@@ -172,7 +173,10 @@ def test_a_subclass_of_txrafts_part_has_its_type_argument_as_the_root() -> None:
     class Mails(Jobs[Mail]):
         pass
 
-    assert versions.schema_of(Mails) == versions.schema_of(Jobs[Mail]) != versions.schema_of(Jobs)
+    subclass, given, plain = map(versions.schema_of, (Mails, Jobs[Mail], Jobs))
+    # The subclass's module has more dataclasses, whose outlines are constants, too.
+    assert subclass.constants.items() >= given.constants.items()
+    assert msgspec.structs.replace(subclass, constants=given.constants) == given != plain
 
 
 def test_a_part_without_a_type_gets_a_warning() -> None:

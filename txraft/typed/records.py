@@ -76,6 +76,11 @@ class Classes:
         name, _, number = name.partition("#")
         return next(iter(self._named(family, name)[int(number or 0) :]), None)
 
+    def undeclared_records(self) -> set[type]:
+        """Return the dataclasses and structs that a snapshot can name although no annotation does."""
+        kinds = [each for space in self._spaces for each in [*space.values()] if issubclass(type(each), type)]
+        return {kind for kind in kinds if family_of(kind) == RECORD and kind not in self._declared}
+
     def _named(self, family: str, name: str) -> list[type]:
         # The module isn't part of a name, since a module that runs as a script is called `__main__`.
         if not self._found.get((family, name)):

@@ -22,10 +22,12 @@ from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls import Parameter, is_command, signature_of, tags_of
 from txraft.typed.determinism import code_of
+from txraft.typed.digest import outline_of
 from txraft.typed.encoding import Codec, parts_of
 from txraft.typed.machine import Machine
 from txraft.typed.parts import Part, full_name, layout_of
 from txraft.typed.parts import methods_of as methods_of
+from txraft.typed.records import Classes, classes_in
 from txraft.typed.types import Description, describe, reads, show
 
 UPGRADE = b"\xc0"
@@ -50,7 +52,8 @@ class Schema(msgspec.Struct, frozen=True):
     :ivar wakes: whether the class has a method `wake`.
     :ivar digest: see `txraft.typed.determinism.code_of`.
     :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
-        defaults of fields, such as `Point.x`.
+        defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
+        such as a subclass. These are keys without a value, which all releases keep in their snapshots.
     """
 
     version: int
@@ -118,7 +121,8 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     methods = {name: Method(is_command(each), signature_of(each).parameters) for name, each in part.methods.items()}
     attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
     wakes = part.machine.wake is not Machine.wake
-    return Schema(version, methods, attributes, wakes, code_of(cast(Any, part.machine)), _constants(types_in(part)))
+    constants = _constants(types_in(part)) | _outlines(part)
+    return Schema(version, methods, attributes, wakes, code_of(cast(Any, part.machine)), constants)
 
 
 def types_of(machine: Any) -> list[Any]:
@@ -145,6 +149,12 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
                 continue
         constants |= {f"{part.cls.__name__}.{name}": _any.encode(value) for name, value in values.items()}
     return constants
+
+
+def _outlines(part: Part) -> dict[str, bytes]:
+    """Return what a later version must know about undeclared classes, to compare its state with this version's."""
+    undeclared = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
+    return dict.fromkeys(sorted(map(outline_of, undeclared)), _any.encode(None))
 
 
 def follow(
