@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from txraft.server.embedding import AsyncServer, RaftService, serve
     from txraft.typed.machine import Machine, before_sending, command, helper, on_leader, query
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "AsyncServer",
     "Machine",

@@ -1,14 +1,23 @@
-"""Messages of the peer and the client protocol. data/0.2/frames.json has them as release 0.2 encoded them."""
+"""
+Messages of the peer and the client protocol, and entries that txraft itself puts into the log.
+
+data/0.2/frames.json has those of release 0.2 as that release encoded them. data/0.3/frames.json has all of them.
+"""
 
 from __future__ import annotations
 
+import dataclasses
+
 from txraft.client import wire
 from txraft.core import messages as m
+from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
+from txraft.monitoring import reports
+from txraft.sessions import comparisons as c
 
 _RUNS = [
     EntryRun(8, 3, EntryKind.COMMAND, 1_700_000_000_000, [b"one", b"\x00\xff"], elapsed_ms=500),
@@ -68,3 +77,53 @@ REPLIES = {
     "Refused": wire.Refused(3, wire.Reason.OUTCOME_UNKNOWN, "why", "b:2"),
     "Unchanged": wire.Unchanged(4),
 }
+
+# -- new in release 0.3
+
+_CHECK_RUN = EntryRun(8, 4, EntryKind.CHECK, 1_700_000_000_002, [b"check"], elapsed_ms=503)
+MESSAGES_0_3 = {
+    "PreVote 0.3": m.PreVote(5, 2, 10, 4, voter_incarnation=2**64 - 2),
+    "RequestVote 0.3": m.RequestVote(5, 10, 4, voter_incarnation=2**64 - 3),
+    "AppendEntries 0.3": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, [_CHECK_RUN]), checksum=51, term_checksum=52),
+    "AppendEntriesResponse 0.3": m.AppendEntriesResponse(5, 9, 4, apply_ns=53),
+    "Propose 0.3": m.Propose(5, 1, 13, [(EntryKind.CHECK, [b"report"])]),
+    "Report": m.Report(b"{}"),
+}
+HELLOS_0_3 = {
+    "Hello 0.3": codec.Hello(
+        *(1, "", "s1", "s2", 7), machine="shop/2,locks=1", level=3, version="0.3.0", wish="ab", receiver_incarnation=8
+    ),
+}
+_CHAIN = encode_marks([Mark(30, 4, 54), Mark(40, 4, 55)])
+SNAPSHOT_FRAMES_0_3 = {
+    "offer 0.3": Snapshot(dataclasses.replace(SNAPSHOT_FRAMES["offer"].meta, chain=_CHAIN), 4096, bytes(range(32))),
+}
+REPLIES_0_3 = {
+    "Welcome 0.3": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d"),
+    "Result 0.3": wire.Result(2, b"?", b"methods"),
+}
+SERVER_REPORT = reports.ServerReport(
+    term=5,
+    leader_id="s1",
+    applied_index=61,
+    snapshot_index=62,
+    uptime_s=1.5,
+    clients=63,
+    findings=(reports.Finding("disk_full", "The disk is full.", "s2", True),),
+    down={"s3": reports.Absence("connection refused", 2.5, "it has stopped")},
+    lags={"s2": 64},
+    writes_per_s=3.5,
+    latency_s=0.25,
+    failure="why",
+)
+_CHECK = c.Check("name.0.0a1b2c3d", (("s1", "s2", "s3"),), {"s1": 1, "s2": 2, "s3": 3})
+COMPARISONS = {
+    "Check": _CHECK,
+    "Report of s1": c.Report(1, "s1", 1, 0, "kv/1", {"keys": b"same"}, 7),
+    "Report of s2": c.Report(1, "s2", 2, 0, "kv/1", {"keys": b"same"}),
+    "Report of s3": c.Report(1, "s3", 3, 0, "kv/1", {"keys": b"other"}),
+    "Rebuild": c.Rebuild({"s3": 3}),
+    "second Check": _CHECK,
+    "Report without a digest": c.Report(6, "s2", 2, 4, problem="no memory", asks_again=True),
+}
+"""The entries 1 to 7 of a log. The frame "comparisons" is the table after them, as a snapshot has it."""

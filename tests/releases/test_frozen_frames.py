@@ -1,4 +1,4 @@
-"""Servers and clients of release 0.2 are understood. data/0.2/frames.json is never made again."""
+"""Servers and clients of earlier releases are understood. The files `frames.json` are never made again."""
 
 from __future__ import annotations
 
@@ -7,20 +7,31 @@ import pathlib
 
 import pytest
 
+from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
 from txraft._proto import raft_pb2
 from txraft.client import wire
 from txraft.core.log import LogSlice
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
+from txraft.monitoring import reports
+from txraft.sessions import comparisons
 
-FRAMES = json.loads((pathlib.Path(__file__).parent / "data/0.2/frames.json").read_text())
+FRAMES = {
+    path.parent.name: {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
+    for path in sorted(pathlib.Path(__file__).parent.glob("data/*/frames.json"))
+}
 BETWEEN_SERVERS = [
-    pytest.param(name, value, decode, encode, id=name)
+    pytest.param(release, name, value, decode, encode, id=f"{release}-{name}")
+    for release, messages, hellos, snapshot_frames in [
+        ("0.2", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
+        ("0.3", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
+        ("0.3", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
+    ]
     for values, decode, encode in [
-        (MESSAGES, codec.decode_message, codec.encode_message),
-        (HELLOS, codec.decode_hello, codec.encode_hello),
-        (SNAPSHOT_FRAMES, codec.decode_snapshot_frame, codec.encode_snapshot_frame),
+        (messages, codec.decode_message, codec.encode_message),
+        (hellos, codec.decode_hello, codec.encode_hello),
+        (snapshot_frames, codec.decode_snapshot_frame, codec.encode_snapshot_frame),
     ]
     for name, value in values.items()
 ]
@@ -34,12 +45,12 @@ def plain(message):
     return runs, {name: getattr(message, name) for name in message.__slots__ if name != "entries"}
 
 
-@pytest.mark.parametrize(("name", "value", "decode", "encode"), BETWEEN_SERVERS)
-def test_a_frame_between_servers_is_read_and_written_as_before(name, value, decode, encode):
-    frozen = bytes.fromhex(FRAMES[name])
+@pytest.mark.parametrize(("release", "name", "value", "decode", "encode"), BETWEEN_SERVERS)
+def test_a_frame_between_servers_is_read_and_written_as_before(release, name, value, decode, encode):
+    frozen = FRAMES[release][name]
     [payload] = Splitter(4096).feed(frozen)
     assert plain(decode(payload)) == plain(value)
-    if name == "AppendEntries":
+    if (release, name) == ("0.2", "AppendEntries"):
         # Release 0.2 has a checksum of the previous entry. It compares nothing if that is missing.
         envelope = raft_pb2.Envelope.FromString(payload)
         envelope.DiscardUnknownFields()
@@ -47,13 +58,37 @@ def test_a_frame_between_servers_is_read_and_written_as_before(name, value, deco
     assert frame(encode(value)) == frozen
 
 
+@pytest.mark.parametrize("release", FRAMES)
 @pytest.mark.parametrize(("kind", "values"), [(wire.Request, REQUESTS), (wire.Reply, REPLIES)], ids=["to", "from"])
-def test_the_frames_of_the_port_for_typed_machines_are_read(kind, values):
-    stream = b"".join(bytes.fromhex(FRAMES[name]) for name in values)
+def test_the_frames_of_the_port_for_typed_machines_are_read(release, kind, values):
+    stream = b"".join(FRAMES[release][name] for name in values)
     assert wire.Reader(kind, 4096).feed(stream) == [*values.values()]
 
 
-def test_joined_requests_and_replies_are_read():
-    requests, replies = (bytes.fromhex(FRAMES[name]) for name in ("Requests", "Replies"))
+@pytest.mark.parametrize("release", FRAMES)
+def test_joined_requests_and_replies_are_read(release):
+    requests, replies = (FRAMES[release][name] for name in ("Requests", "Replies"))
     assert wire.Reader(wire.Request, 4096).feed(requests) == [REQUESTS["Command"], REQUESTS["Query"]]
     assert wire.Reader(wire.Reply, 4096).feed(replies) == [REPLIES["Result"], REPLIES["Refused"]]
+
+
+def test_the_replies_that_are_new_in_0_3_are_read():
+    stream = b"".join(FRAMES["0.3"][name] for name in frames.REPLIES_0_3)
+    assert wire.Reader(wire.Reply, 4096).feed(stream) == [*frames.REPLIES_0_3.values()]
+
+
+def test_the_report_of_a_server_is_read():
+    assert reports.decode(FRAMES["0.3"]["ServerReport"]) == frames.SERVER_REPORT
+
+
+def test_the_entries_of_comparisons_and_their_table_give_the_same_alarm():
+    replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
+    for index, (name, entry) in enumerate(frames.COMPARISONS.items(), 1):
+        assert comparisons.decode(FRAMES["0.3"][name]) == entry
+        replayed.apply(comparisons.Point(index, 1000 + index), FRAMES["0.3"][name])
+    record = FRAMES["0.3"]["comparisons"]
+    assert restored.read(record, 0) == len(record)
+    findings = restored.of("name.0.0a1b2c3d")
+    assert findings.alarms == {"s3": comparisons.Alarm(3, ("keys",), is_quarantined=True, rebuild_index=5)}
+    assert (replayed.of("name.0.0a1b2c3d"), replayed.is_stale) == (findings, restored.is_stale)
+    assert replayed.records() == [record], "servers of 0.3 get this in snapshots"

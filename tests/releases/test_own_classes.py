@@ -16,6 +16,12 @@ from txraft.testing.world.cluster import Cluster
 
 LISTS = pathlib.Path(__file__).parent / "surface"
 DEFAULTS = {"ITransport": TransportDefaults, "ILogStore": LogStoreDefaults}
+EXTENDED = {
+    "ILeveledMachine": "IVersionedMachine",
+    "IMachineWithParts": "IVersionedMachine",
+    "ITimeOfDayMachine": "ITimedStateMachine",
+}
+"""The base that an interface had from the start. The lists have its members only under that name."""
 
 
 def members(release):
@@ -38,18 +44,19 @@ class Only:
         return getattr(self._whole, name)
 
 
-@pytest.mark.parametrize("release", ["0.1", "0.2"])
+@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3"])
 def test_each_member_that_an_interface_has_gained_has_a_default(release):
+    old = members(release)
     gained = {
         f"{name}.{member}"
-        for name, old in members(release).items()
-        for member in {*getattr(interfaces, name).names(all=True)} - old
+        for name in old
+        for member in {*getattr(interfaces, name).names(all=True)} - old[name] - old.get(EXTENDED.get(name), set())
         if not hasattr(DEFAULTS.get(name), member)
     }
     assert gained == set()
 
 
-@pytest.mark.parametrize("release", ["0.1", "0.2"])
+@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3"])
 def test_a_cluster_with_the_members_of_a_release_alone_commits_and_takes_snapshots(release, monkeypatch):
     old = members(release)
 

@@ -2,29 +2,37 @@
 
 from __future__ import annotations
 
+import importlib
 import json
+import pathlib
+import shutil
 import subprocess
+import threading
 import urllib.request
+from datetime import timedelta
 
 import pytest
 
-from tests.support.processes import RAFTCTL, ROOT, TWISTD, free_ports, run, started, terminate, wait_until
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, free_ports, run, started, terminate, wait_until
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
+from txraft.client import connect
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
-RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d"}
+RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9"}
 
 
-@pytest.fixture(params=RELEASES)
-def release(request, tmp_path):
+DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
+
+
+@pytest.fixture(scope="module")
+def release(request, tmp_path_factory):
     """A directory with the packages of a release, from the repository's history."""
     command = ["git", "-C", str(ROOT), "archive", RELEASES[request.param], "txraft", "twisted"]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this checkout lacks the history: {archive.stderr.decode().strip()}")
-    directory = tmp_path / "release"
-    directory.mkdir()
+    directory = tmp_path_factory.mktemp("release")
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
     return directory
 
@@ -32,8 +40,8 @@ def release(request, tmp_path):
 class Servers:
     """Each runs the release or this checkout. A snapshot leaves nothing of the log."""
 
-    def __init__(self, directory, stack, release):
-        self.all = three_servers(directory, "log_keep_entries=0")
+    def __init__(self, directory, stack, release, *settings, port_key="kv_port"):
+        self.all = three_servers(directory, "log_keep_entries=0", *settings, port_key=port_key)
         self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
         self._stack, self._release = stack, release
         for server in self.all:
@@ -47,26 +55,45 @@ class Servers:
     def start_new(self, server):
         server.start(self._stack)
 
-    def status(self, server):
-        """Return the server's status; an empty one while it doesn't answer."""
+    def ask(self, server, route, body=None):
+        """Return the answer of the admin port; None if it refuses or is down. `raftctl` would take much longer."""
+        url = f"http://127.0.0.1:{self._admin_ports[server.rpc_port]}/v1/{route}"
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
         try:
-            url = f"http://127.0.0.1:{self._admin_ports[server.rpc_port]}/v1/status"
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as answer:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as answer:
                 return json.load(answer)
         except OSError:
-            return {"applied_index": 0, "role": ""}
+            return None
 
-    def raftctl(self, server, *arguments):
-        result = run([*RAFTCTL, *arguments, "--config", "raft.conf"], server.directory)
-        assert result.returncode == 0, result.stdout + result.stderr
+    def status(self, server):
+        """Return the server's status; an empty one while it doesn't answer."""
+        return self.ask(server, "status") or {"applied_index": 0, "role": ""}
 
     def let_lead(self, server):
         def leads():
-            if self.status(server)["role"] != "leader":
-                run([*RAFTCTL, "transfer", f"127.0.0.1:{server.rpc_port}", "--config", "raft.conf"], server.directory)
+            for other in self.all:
+                if other is not server and self.status(other)["role"] == "leader":
+                    self.ask(other, "transfer", {"server": f"127.0.0.1:{server.rpc_port}"})
             return self.status(server)["role"] == "leader"
 
         wait_until(leads, "the server leads")
+
+    def wait_until_equal(self):
+        """Wait for a comparison of the replicas that is newer than this call, and finds all three equal."""
+        index = max(self.status(server)["applied_index"] for server in self.all)
+
+        def are_equal():
+            for server in self.all:
+                status = self.status(server)
+                found = status.get("comparison", {})
+                if found.get("result") == "equal" and found["index"] >= index and len(found["equal"]) == 3:
+                    return True
+                if status["role"] == "leader":
+                    self.ask(server, "check", {})
+            return False
+
+        wait_until(are_equal, "the replicas are found equal")
 
     def restart_behind_the_log(self, server, start, writer):
         """Stop a follower, and start it when only a snapshot can help it. Wait until it has caught up."""
@@ -76,7 +103,7 @@ class Servers:
         writer.has_gone_on()
 
         def is_gone_from(other):
-            self.raftctl(other, "snapshot", f"127.0.0.1:{other.rpc_port}")
+            self.ask(other, "snapshot", {})
             return self.status(other)["first_index"] > last_index + 1
 
         for other in others:
@@ -86,18 +113,16 @@ class Servers:
         wait_until(lambda: self.status(server)["applied_index"] > goal, "the follower restores a snapshot")
 
 
-def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stack, release):
-    servers = Servers(tmp_path, stack, release)
+def upgrade(servers, writer):
+    """Replace the release on each server. Each release leads the other, and sends it a snapshot."""
     a, b, c = servers.all
-    for server in servers.all:
-        servers.start_old(server)
-    writer = Writer(servers.all)
-    stack.callback(writer.stop)
     writer.has_gone_on()
     wait_until(lambda: all(servers.status(server)["applied_index"] > 30 for server in servers.all), "all are there")
 
     servers.let_lead(c)
     servers.restart_behind_the_log(a, servers.start_new, writer)
+    members = run([*RAFTCTL, "members", "--config", "raft.conf"], c.directory)
+    assert (members.returncode, members.stderr) == (0, ""), "today's raftctl understands an old server"
     servers.let_lead(a)
     servers.restart_behind_the_log(b, servers.start_old, writer)
     # Now each write needs both releases.
@@ -108,6 +133,62 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     writer.has_gone_on()
     servers.start_new(b)
     writer.has_gone_on()
-    wait_until(lambda: servers.status(b).get("comparison", {}).get("result") == "equal", "the replicas are found equal")
+    servers.wait_until_equal()
     assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
+
+
+@pytest.mark.parametrize("release", RELEASES, indirect=True)
+def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stack, release):
+    servers = Servers(tmp_path, stack, release)
+    for server in servers.all:
+        servers.start_old(server)
+    writer = Writer(servers.all)
+    stack.callback(writer.stop)
+    upgrade(servers, writer)
     assert_all_is_there(servers.all, writer.stop())
+
+
+class Caller:
+    """Like `Writer`, for a `Depot`. Each round adds 1 to its total, and puts a job."""
+
+    def __init__(self, machine):
+        self.totals, self.errors = [], []
+        self._machine, self._stopping = machine, threading.Event()
+        self._thread = threading.Thread(target=self._work, daemon=True)
+        self._thread.start()
+
+    def _work(self):
+        try:
+            while not self._stopping.wait(0.005):
+                self._machine.mails.put("a mail")
+                self.totals.append(self._machine.add(1))
+        except Exception as error:
+            self.errors.append(error)
+
+    def has_gone_on(self):
+        goal = len(self.totals) + 15
+        wait_until(lambda: len(self.totals) >= goal or self.errors, "more calls")
+        assert not self.errors
+
+    def stop(self):
+        self._stopping.set()
+        self._thread.join()
+
+
+@pytest.mark.parametrize("release", ["0.3"], indirect=True)
+def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack, release, monkeypatch):
+    monkeypatch.syspath_prepend(DEPOT.parent)
+    servers = Servers(tmp_path, stack, release, "state_machine=depot:Depot", port_key="client_port")
+    for server in servers.all:
+        shutil.copy(DEPOT, server.directory)
+        servers.start_old(server)
+    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
+    machine = stack.enter_context(connect(importlib.import_module("depot").Depot, addresses, timeout=DEADLINE_S))
+    token = machine.locks.acquire("report", "claim", timedelta(hours=1))
+    caller = Caller(machine)
+    stack.callback(caller.stop)
+    upgrade(servers, caller)
+    caller.stop()
+    assert (caller.errors, caller.totals) == ([], [*range(1, len(caller.totals) + 1)])
+    assert (machine.add(0), machine.mails.totals().put) == (len(caller.totals), len(caller.totals))
+    assert machine.locks.token("report", "claim") == token == 1
