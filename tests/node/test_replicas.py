@@ -248,7 +248,7 @@ def test_a_quarantined_leader_sends_no_snapshot():
     cluster = started(5)
     leader, behind = cluster.elect(), followers(cluster)[0]
     cluster.crash(behind)
-    leader.raft.leader().reconfiguration.transfer_for_room = lambda progress: None
+    leader.raft.leader().reconfiguration.transfer = lambda server_id: None
     quarantine(cluster, leader.settings.server_id)
     outcome(cluster, leader.take_snapshot())
     cluster.start(behind)

@@ -246,7 +246,7 @@ class AppendEntries(_message.Message):
     def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns")
+    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -256,6 +256,8 @@ class AppendEntriesResponse(_message.Message):
     HINT_TERM_FIELD_NUMBER: _ClassVar[int]
     LACKS_ROOM_FIELD_NUMBER: _ClassVar[int]
     APPLY_NS_FIELD_NUMBER: _ClassVar[int]
+    READINESS_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     match_index: int
@@ -265,13 +267,17 @@ class AppendEntriesResponse(_message.Message):
     hint_term: int
     lacks_room: bool
     apply_ns: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ...) -> None: ...
+    readiness: int
+    priority: int
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
-    __slots__ = ("term",)
+    __slots__ = ("term", "is_ordered")
     TERM_FIELD_NUMBER: _ClassVar[int]
+    IS_ORDERED_FIELD_NUMBER: _ClassVar[int]
     term: int
-    def __init__(self, term: _Optional[int] = ...) -> None: ...
+    is_ordered: bool
+    def __init__(self, term: _Optional[int] = ..., is_ordered: bool = ...) -> None: ...
 
 class CommandRun(_message.Message):
     __slots__ = ("kind", "data")

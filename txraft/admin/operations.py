@@ -144,7 +144,8 @@ class Operations:
         ]
 
     def _is_silent(self, member: MemberStatus) -> bool:
-        return (member.silent_s or 0) > self.node.settings.max_election_timeout / 1000
+        role = self.node.raft.role if self.node.raft is not None else None
+        return isinstance(role, Leader) and member.server_id in role.progress and role.is_silent(member.server_id)
 
     def is_member(self, server_id: str) -> bool:
         """Return whether a server is a member of the cluster, as far as this server knows, or this server itself."""

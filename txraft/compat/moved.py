@@ -17,7 +17,9 @@ _MOVES = {
     ("txraft", "txraft.compat"): "defaults renamed",
     ("txraft", "txraft.util"): "clock histogram text watched",
     ("txraft.node", "txraft.frontend"): "logins",
-    ("txraft.node", "txraft.node"): "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity",
+    ("txraft.node", "txraft.node"): (
+        "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity slow_leader>leadership"
+    ),
     ("txraft.kv", "txraft.kv.store"): (
         "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
         "garbage glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "

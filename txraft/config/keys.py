@@ -104,6 +104,12 @@ class Config:
         "A new server must catch up within this many rounds of replication. Otherwise it isn't added. Raise it if a "
         "server with a slow disk or network can't join.",
     )
+    leader_priority: int = key(
+        whole(0, 1000),
+        "1",
+        "Which server should lead. A voter with a higher number than the leader's takes over when it has been ready "
+        "for 10 s. Any voter may still win an election, also with 0.",
+    )
     tls_dir: str | None = key(
         PATH,
         None,

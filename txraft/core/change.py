@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -30,9 +29,6 @@ if TYPE_CHECKING:
 
 MAX_IDLE_TIMEOUTS = 10
 """A change is abandoned if a new server makes no progress for this many election timeouts."""
-
-NO_ROOM_TIMEOUTS = 10
-"""A leader without room for commands transfers its leadership after this many election timeouts."""
 
 DEPARTURE_TIMEOUTS = 4
 """A leader replicates to a removed server for this many election timeouts, so that it learns of its removal."""
@@ -253,6 +249,7 @@ class Reconfiguration:
     :ivar departing: removed servers that still get entries, by server id.
     :ivar uninformed: those that were removed earlier, and have asked for votes. They may only listen.
     :ivar transfer_to: the server that the leadership is being transferred to, or None.
+    :ivar successors: set by the owner: the servers that should take over if this one is removed, the best first.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -263,10 +260,10 @@ class Reconfiguration:
         self.departing: dict[str, Departure] = {}
         self.uninformed: dict[str, None] = {}
         self.transfer_to: str | None = None
+        self.successors: Sequence[str] = ()
         self._raft = raft
-        self._full_ticks = 0
         self._transfer_ticks = 0
-        self._is_timeout_now_sent = False
+        self._is_timeout_now_sent = self._is_ordered = False
 
     # -- changes
 
@@ -321,10 +318,10 @@ class Reconfiguration:
         :raises NoMajority: the cluster would stop.
         :raises TooEarly: it might, since some voters haven't answered this leader yet.
         """
-        progress, election_ticks = self._raft.leader().progress, self._raft.settings.max_election_ticks
+        leader = self._raft.leader()
         members = {*self._raft.membership.members} - {self._raft.server_id}
-        peers = {server_id: progress[server_id] for server_id in voters if server_id in members}
-        down = [server_id for server_id, peer in peers.items() if peer.silent_ticks >= election_ticks]
+        peers = {server_id: leader.progress[server_id] for server_id in voters if server_id in members}
+        down = [*filter(leader.is_silent, peers)]
         if 2 * len(down) >= len(voters):
             raise NoMajority(down)
         unknown = [server_id for server_id, peer in peers.items() if not peer.has_answered and server_id not in down]
@@ -415,10 +412,6 @@ class Reconfiguration:
             if departure.ticks <= 0:
                 self._end_departure(server_id, progress)
         self._tick_transfer()
-        self._full_ticks = 0 if self._raft.has_room else self._full_ticks + 1
-        if self._full_ticks >= NO_ROOM_TIMEOUTS * self._raft.settings.max_election_ticks:
-            self._full_ticks = 0
-            self.transfer_for_room(progress)
 
     def advance(self, leader: Leader) -> None:
         """Begin the next step of a change, if the one before is committed."""
@@ -476,11 +469,11 @@ class Reconfiguration:
 
     # -- handing over
 
-    def transfer(self, server_id: str) -> None:
+    def transfer(self, server_id: str, is_ordered: bool = False) -> None:
         """
         Transfer the leadership to a voter: bring its log up to date, then let it campaign. Thesis §3.10.
 
-        It is given up after an election timeout.
+        It is given up after an election timeout. `is_ordered`: an operator asks for it; see `Raft.ordered_term`.
 
         :raises ChangeRefused: the server isn't a voter, or another transfer is in progress.
         """
@@ -494,6 +487,10 @@ class Reconfiguration:
             raise ChangeUnderWay(f"the leadership is being transferred to {self.transfer_to}; wait for that")
         if self.transfer_to is None and server_id != raft.server_id:
             self.transfer_to, self._transfer_ticks, self._is_timeout_now_sent = server_id, 0, False
+            self._is_ordered = False
+        self._is_ordered |= is_ordered
+        if is_ordered and server_id == raft.server_id:
+            raft.ordered_term = raft.term
 
     def _tick_transfer(self) -> None:
         if self.transfer_to is not None:
@@ -511,29 +508,11 @@ class Reconfiguration:
             self.transfer_to = None
         elif progress[server_id].match_index == raft.log.last_index:
             self._is_timeout_now_sent = True
-            raft.send(server_id, TimeoutNow(raft.term))
-
-    def transfer_for_room(self, progress: dict[str, Progress]) -> None:
-        """Transfer the leadership to a server with room for commands, because this one has none."""
-        election_ticks = self._raft.settings.max_election_ticks
-        able = {
-            server_id: peer
-            for server_id, peer in progress.items()
-            if peer.silent_ticks < election_ticks and not peer.lacks_room
-        }
-        successor = self._best_successor(able)
-        if successor is not None:
-            with suppress(ChangeRefused):
-                self.transfer(successor)
+            raft.send(server_id, TimeoutNow(raft.term, self._is_ordered))
 
     def _resign(self, leader: Leader) -> None:
-        """Step down, since the change that removed this server is committed. Let another server campaign at once."""
-        successor = self._best_successor(leader.progress)
-        assert successor is not None, self._raft.membership
-        self._raft.send(successor, TimeoutNow(self._raft.term))
+        """Step down, since the change that removed this server is committed. Let a ready server campaign at once."""
+        ready = leader.successors()
+        if best := [server_id for server_id in self.successors if server_id in ready] or ready:
+            self._raft.send(best[0], TimeoutNow(self._raft.term))
         leader.step_down()
-
-    def _best_successor(self, progress: dict[str, Progress]) -> str | None:
-        """Return the other voter that has most of the log, or None if there is none."""
-        voters = [server_id for server_id in self._raft.membership.voters if server_id in progress]
-        return max(voters, key=lambda server_id: progress[server_id].match_index, default=None)

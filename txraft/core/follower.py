@@ -48,6 +48,8 @@ class Follower(Role):
         """The last index up to which this log equals the leader's. Later entries may be a deposed leader's."""
         self.round = 0
         """The leader's newest round of confirming its leadership. See `ReadQueue`."""
+        self.leader_commit = 0
+        """The leader's commit index, by its last message. This log may not reach that far."""
         self.silent_voters: tuple[str, ...] = ()
         """The voters that the leader doesn't hear. Only for operators."""
         self._answered_index = 0
@@ -119,7 +121,7 @@ class Follower(Role):
         if message.entries.runs and message.entries.runs[-1].term > message.term:
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
-        self.silent_voters = message.silent_voters
+        self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
         self.elapsed_ticks = 0
         self.is_left = False
         raft.has_news = True
@@ -145,12 +147,17 @@ class Follower(Role):
     def prove(self, index: int) -> None:
         """Note, and tell the leader, that the logs are equal up to `index`, where an installed snapshot ends."""
         self.proved_index = max(self.proved_index, index)
+        self.answer_soon()
+
+    def answer_soon(self) -> None:
+        """Send the leader an answer without waiting for its next message."""
         self._must_answer = self.raft.has_news = True
 
     def on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
         """Campaign at once, without PreVote, if this server's leader says so. Thesis §3.10."""
         if sender == self.leader_id and self.raft.may_campaign:
             self.raft.become_candidate(told_by_leader=True)
+            self.raft.ordered_term = self.raft.term if message.is_ordered else 0
 
     def _note_round(self, round_: int) -> None:
         if round_ > self.round:
@@ -169,6 +176,8 @@ class Follower(Role):
             hint_index=hint_index,
             hint_term=hint_term,
             lacks_room=not raft.has_room,
+            readiness=raft.readiness,
+            priority=raft.priority,
         )
         raft.send(leader_id, answer)
 
@@ -186,7 +195,13 @@ class Follower(Role):
         self._answered_index = match_index
         raft = self.raft
         answer = AppendEntriesResponse(
-            raft.term, self.round, match_index, lacks_room=not raft.has_room, apply_ns=raft.apply_ns
+            raft.term,
+            self.round,
+            match_index,
+            lacks_room=not raft.has_room,
+            apply_ns=raft.apply_ns,
+            readiness=raft.readiness,
+            priority=raft.priority,
         )
         raft.send(self.leader_id, answer)
 

@@ -21,11 +21,12 @@ from txraft.core.messages import (
     AppendEntriesResponse,
     PreVote,
     PreVoteResponse,
+    Readiness,
     RequestVote,
     RequestVoteResponse,
     TimeoutNow,
 )
-from txraft.core.progress import Progress, ReplicationState
+from txraft.core.progress import DEFAULT_PRIORITY, Progress, ReplicationState
 from txraft.core.quorum import VoteResult, committed_index, vote_result
 from txraft.core.read_index import ReadQueue
 from txraft.core.role import Role
@@ -102,6 +103,31 @@ class Leader(Role):
     def membership_changed(self) -> None:
         """Handle that another membership is in force."""
         self.reconfiguration.membership_changed(self.progress)
+
+    def is_silent(self, server_id: str) -> bool:
+        """Return whether a peer hasn't answered for an election timeout. `_check_quorum` has a rule of its own."""
+        return self.progress[server_id].silent_ticks >= self.raft.settings.max_election_ticks
+
+    def successors(self) -> list[str]:
+        """
+        Return the other voters that could lead now, by their last answers. The best comes first.
+
+        A higher priority counts most, then a server that has said that it is ready, then the longer log.
+        """
+        membership, timeout = self.raft.membership, self.raft.settings.max_election_ticks
+        ranked = [
+            (-peer.priority, peer.readiness != Readiness.READY, -peer.match_index, server_id)
+            for server_id, peer in self.progress.items()
+            if server_id in membership.voters
+            and server_id in (membership.outgoing or membership.voters)
+            and peer.has_answered
+            and not self.is_silent(server_id)
+            and peer.readiness in (Readiness.READY, Readiness.UNKNOWN)
+            and not peer.lacks_room
+            and peer.stalled_ticks < timeout
+            and peer.state is not ReplicationState.SNAPSHOT
+        ]
+        return [rank[-1] for rank in sorted(ranked)]
 
     # -- inputs
 
@@ -190,6 +216,8 @@ class Leader(Role):
             raise InvalidMessage(f"{sender} acknowledges what this leader never sent: {message}")
         progress.heard(message.round)
         progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
+        progress.readiness = message.readiness
+        progress.priority = message.priority if message.readiness else DEFAULT_PRIORITY
         if message.refused:
             agree_index, _ = self.raft.log.conflict_hint(message.hint_index, message.hint_term)
             progress.refused(message.prev_log_index, agree_index)
@@ -244,8 +272,7 @@ class Leader(Role):
             self.reconfiguration.advance_transfer(self.progress)
 
     def _find_silent_voters(self) -> tuple[str, ...]:
-        timeout = self.raft.settings.max_election_ticks
-        silent = [server_id for server_id, progress in self.progress.items() if progress.silent_ticks >= timeout]
+        silent = [*filter(self.is_silent, self.progress)]
         return tuple(sorted(filter(self.raft.membership.is_voter, silent))) if silent else ()
 
     def _begin_round(self) -> Sequence[str]:

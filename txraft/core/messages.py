@@ -125,6 +125,17 @@ class AppendEntries:
     term_checksum: int = 0
 
 
+class Readiness(IntEnum):
+    """Whether a server could take over the leadership. A later release may send other values, which mean "no"."""
+
+    UNKNOWN = 0
+    """Releases before 0.4 don't say."""
+    READY = 1
+    UNREADY = 2
+    REPLAYING = 3
+    """The server restores its state from a snapshot, or applies old entries."""
+
+
 @dataclass(slots=True)
 class AppendEntriesResponse:
     """
@@ -134,7 +145,7 @@ class AppendEntriesResponse:
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
     `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
-    `apply_ns` is the follower's `Raft.apply_ns`.
+    `apply_ns`, `readiness` and `priority` are those of the follower's `Raft`.
     """
 
     term: int
@@ -146,13 +157,20 @@ class AppendEntriesResponse:
     hint_term: int = 0
     lacks_room: bool = False
     apply_ns: int = 0
+    readiness: int = 0
+    priority: int = 0
 
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """Tell the receiver to campaign now, since the leader of `term` transfers its leadership to it. Thesis §3.10."""
+    """
+    Tell the receiver to campaign now, since the leader of `term` transfers its leadership to it. Thesis §3.10.
+
+    `is_ordered`: an operator has asked for the transfer.
+    """
 
     term: int
+    is_ordered: bool = False
 
 
 @dataclass(slots=True)

@@ -10,6 +10,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
+from txraft.core.messages import Readiness
+
+DEFAULT_PRIORITY = 1
+
 
 class ReplicationState(Enum):
     """How a leader replicates to one peer."""
@@ -51,6 +55,10 @@ class Progress:
     """Whether the peer would refuse commands if it led, by its last answer."""
     apply_ns: int = 0
     """How long the peer's state machine needs for a command, by its last answer; 0 if unknown."""
+    readiness: int = Readiness.UNKNOWN
+    """Whether the peer could take over, by its last answer."""
+    priority: int = DEFAULT_PRIORITY
+    """The peer's claim to lead, by its last answer; the default if the peer doesn't say."""
     silent_ticks: int = 0
     """Ticks since the peer's last answer, or since the leadership began."""
     stalled_ticks: int = 0

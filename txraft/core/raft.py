@@ -20,6 +20,7 @@ from txraft.core.messages import (
     Message,
     PreVote,
     PreVoteResponse,
+    Readiness,
     Refusal,
     RefusalReason,
     RequestVote,
@@ -146,6 +147,12 @@ class Raft:
     """See `allow_checksums`."""
     apply_ns = 0
     """Set by the owner: how long the state machine has lately needed for a command, or 0. The leader is told."""
+    readiness = Readiness.UNKNOWN
+    """See `set_readiness`."""
+    priority = 0
+    """Set by the owner: this server's claim to lead. The leader is told. Elections don't look at it."""
+    ordered_term = 0
+    """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
 
     time_ms = 0
     """Wall clock in ms since 1970. Entries are stamped with it. See `set_time`."""
@@ -339,13 +346,19 @@ class Raft:
         """
         Say what the log has room for.
 
-        A leader that has had no room for commands for a while hands the leadership over. A follower without room for
-        entries keeps them in memory, unwritten and unacknowledged, until there is room.
+        A server without room for commands is no successor of its leader. A follower without room for entries keeps them
+        in memory, unwritten and unacknowledged, until there is room.
         """
         self.has_room = for_commands
         if self.holds_entries == for_entries:
             self.holds_entries = not for_entries
             self.has_news |= for_entries
+
+    def set_readiness(self, readiness: Readiness) -> None:
+        """Say whether this server could take over the leadership. Its leader is told at once."""
+        self.readiness = readiness
+        if isinstance(self.role, Follower) and self.role.leader_id is not None:
+            self.role.answer_soon()
 
     def allow_checksums(self, all_know: bool) -> None:
         """Say whether all members know checksums. Then a leader begins their chain, unless it is being replaced."""

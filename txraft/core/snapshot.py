@@ -117,7 +117,7 @@ class SnapshotProgress:
         """Begin a transfer to a peer whose next entry was compacted, unless the peer is silent."""
         progress = self._progress[server_id]
         # An answer also proves that the peer has this term. A snapshot must not have a later term than its receiver.
-        is_there = progress.has_answered and progress.silent_ticks < self._raft.settings.max_election_ticks
+        is_there = progress.has_answered and not self._raft.leader().is_silent(server_id)
         if is_there and progress.state is not ReplicationState.SNAPSHOT and server_id not in self._rest_ticks:
             progress.begin_snapshot()
             self._transfers[server_id] = _Transfer(progress)

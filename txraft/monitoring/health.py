@@ -149,7 +149,8 @@ class Health:
                 health.server_id in problem.server_ids and (problem.is_out or is_down)
             ):
                 return problem.sentence
-        return "" if self._has_caught_up else "This server has yet to catch up with the leader."
+        is_ready = self._has_caught_up and self.node.inspector.server.can_serve
+        return "" if is_ready else "This server has yet to catch up with the leader."
 
     def _note_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
         if status.leader_id is None:

@@ -20,10 +20,10 @@ HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 _ONLY_OWN = {"no_leader", "not_a_member"}
 """A peer's finding with these codes says nothing about the cluster. If it matters, the peer counts as down."""
 
-_FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down"}
+_FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down", "replaying"}
 """These findings about a server are left out while the server is down."""
 
-_STILL_VOTES = {"no_leader", "diverged", "restoring"}
+_STILL_VOTES = {"no_leader", "diverged", "restoring", "replaying"}
 """A server with these findings serves no clients, but it counts towards a majority."""
 
 _ADVICE = {
@@ -174,6 +174,8 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
     stopped = {sender for each, senders in said.items() if each.is_out and not each.server_id for sender in senders}
     for finding, senders in sorted(said.items(), key=lambda item: not item[0].is_out):
         if (finding.code, finding.server_id) in own_word or (finding.code == "lagging" and {*senders} <= stopped):
+            continue
+        if finding.code == "replaying" and ("restoring", finding.server_id) in own_word:
             continue
         is_clear = bool(finding.server_id) or len(senders) == len(reports)
         sentence = finding.sentence if is_clear else f"On {', '.join(senders)}: {finding.sentence}"

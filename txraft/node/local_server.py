@@ -33,6 +33,8 @@ class LocalServer:
     This server, as its parts see it. The parts know nothing else of `RaftNode`.
 
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas`.
+    :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
+        has replaced its state. See `txraft.node.leadership`.
     """
 
     def __init__(
@@ -50,7 +52,16 @@ class LocalServer:
         self.raft: Raft | None = None
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
-        self.is_quarantined = self.is_flush_armed = False
+        self.is_quarantined = self.is_replaying = self.is_flush_armed = False
+
+    @property
+    def can_serve(self) -> bool:
+        """Whether this server's state is fit to answer clients. If not, it is no successor, and stays no leader."""
+        return not (self.is_replaying or self.is_quarantined)
+
+    def is_down(self, leader: Leader, server_id: str) -> bool:
+        """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""
+        return leader.is_silent(server_id) or self.transport.link_status(server_id) != "connected"
 
     def enter(self, phase: Phase) -> None:
         """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""

@@ -106,14 +106,17 @@ class PendingChanges:
             link = "no txraft server answers there; is this its rpc_port?"
         return failure if link == "connected" else f"{failure} ({link})"
 
-    def transfer(self, leader: Leader, server_id: str, is_over: Callable[[], bool]) -> Deferred[Membership]:
+    def transfer(
+        self, leader: Leader, server_id: str, is_over: Callable[[], bool], is_ordered: bool = False
+    ) -> Deferred[Membership]:
         """
         Ask `leader` to hand the leadership over to `server_id`. Fires when that server leads.
 
         :param is_over: whether the time is up. It only counts while no leader is known.
+        :param is_ordered: an operator asks for the transfer.
         """
         try:
-            leader.reconfiguration.transfer(server_id)
+            leader.reconfiguration.transfer(server_id, is_ordered)
         except core_change.ChangeRefused as error:
             return fail(refusal(error))
 
@@ -166,7 +169,7 @@ def refusal(error: core_change.ChangeRefused) -> ChangeRefused:
 def _why_not_taken_over(leader: Leader, server_id: str) -> str:
     raft, progress = leader.raft, leader.progress.get(server_id)
     sentence = f"{server_id} did not take over in time"
-    if progress is None or progress.silent_ticks >= raft.settings.max_election_ticks:
+    if progress is None or leader.is_silent(server_id):
         return f"{sentence}: it does not answer"
     lack = raft.log.last_index - progress.match_index
     return f"{sentence}: it lacks {lack} entr{'y' if lack == 1 else 'ies'}" if lack else sentence

@@ -54,6 +54,7 @@ from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
 from txraft.node.identity import Belonging, PeerDisks
+from txraft.node.leadership import Succession
 from txraft.node.links import Links
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.log_lines import LogLines
@@ -66,7 +67,6 @@ from txraft.node.reason import Check, Reason
 from txraft.node.replicas import Replicas
 from txraft.node.session import Repeating, Session, repeat_if_unknown
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
-from txraft.node.slow_leader import SlowLeader
 from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import Applier, State
@@ -160,6 +160,9 @@ class RaftNode(Service):
         self.replicas = Replicas(server, state, store, self.snapshots, self.upgrades, forker, propose, self.end_reads)
         self.inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
         self.checks: list[Check] = self.inspector.checks
+        self.succession = Succession(server, state, self.applier, self.replicas.quarantined, self._transfer)
+        self.succession.preferred.append(self.replicas.sources)
+        self.checks.append(self.succession.reasons)
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -358,7 +361,7 @@ class RaftNode(Service):
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
             return
-        if role.reconfiguration.transfer_to or self._slow_leader.planned:
+        if role.reconfiguration.transfer_to or self.succession.planned:
             return
         if role is not self._reserved_by:
             self._forwarder.set_aside(raft)
@@ -373,8 +376,8 @@ class RaftNode(Service):
             self._proposals.appended(first_index, raft.term)
             if self._forwarder.accepted:
                 self._forwarder.appended(role, first_index)
-            if self._slow_leader.wants_probe:
-                self._slow_leader.begin_probe(role)
+            if self.succession.speed.wants_probe:
+                self.succession.begin_probe(role)
         elif not is_writing:
             self._server.arm_flush()
 
@@ -489,16 +492,21 @@ class RaftNode(Service):
         """
         Hand the leadership over to another voter. Fires when that server leads. Proposals wait until then.
 
+        For ten minutes, no server takes the leadership from that one for its `leader_priority`.
+
         Fails with `NotLeader`, `ChangeRefused` or `Stopped` if nothing was done, else with `ChangeFailed` or
         `HandOverFailed`.
         """
+        return self._transfer(server_id, is_ordered=True)
+
+    def _transfer(self, server_id: str, is_ordered: bool = False) -> Deferred[Membership]:
         try:
             leader = self._server.leadership()
         except Refusal as refusal:
             return fail(refusal)
         deadline = self._clock.seconds() + 4 * self.settings.max_election_timeout / 1000
         self._begin_change(leader.raft)
-        return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline)
+        return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
     def _begin_change(self, raft: Raft) -> None:
         self._server.arm_flush()
@@ -587,8 +595,7 @@ class RaftNode(Service):
         except Exception:
             self._store.close()
             raise
-        self._slow_leader = SlowLeader(self.applier, self._clock)
-        self.checks.append(self._slow_leader.reasons)
+        self.succession.start(raft)
         self.raft = self._server.raft = raft
         self.belonging = self.inspector.belonging = belonging
         Service.startService(self)
@@ -734,7 +741,7 @@ class RaftNode(Service):
             raft.tick()
             check_timer(raft, self._state)
             self.replicas.tick(raft)
-            self._slow_leader.tick(raft)
+            self.succession.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.
@@ -788,8 +795,8 @@ class RaftNode(Service):
             self._apply_slice(raft)
         if self.watches.waiting and raft.is_restored:
             self.watches.note(raft.applied_index)
-        if self._slow_leader.has_work:
-            self._slow_leader.note(raft)
+        if self.succession.has_work:
+            self.succession.note(raft)
         has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self.snapshots.look_at_bytes
         if self._has_chores or has_snapshot_work or self._store.full:
             self._has_chores = False

@@ -220,6 +220,6 @@ def can_take(leader: Leader, server_id: str, index: int) -> bool:
     return (
         progress is not None
         and progress.match_index >= index
-        and progress.silent_ticks < leader.raft.settings.max_election_ticks
+        and not leader.is_silent(server_id)
         and progress.state is not ReplicationState.SNAPSHOT
     )

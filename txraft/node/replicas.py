@@ -7,7 +7,7 @@ table quarantines refuses its clients and transfers the leadership. It still vot
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import msgspec
@@ -42,7 +42,7 @@ PATIENCE_S = 30.0
 """How long the next check waits for the report of a member that is up, beyond what the last digest took."""
 
 RETRY_S = 1.0
-"""How long a server waits before it repeats an entry that was refused, or a transfer of the leadership."""
+"""How long a server waits before it repeats an entry that was refused."""
 
 _SCANNED_ENTRIES = 4096
 _MAX_PROBLEM_CHARACTERS = 300
@@ -83,7 +83,7 @@ class Replicas:
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         # In seconds of the clock.
-        self._look_at = self._propose_at = self._transfer_at = self._checked_at = 0.0
+        self._look_at = self._propose_at = self._checked_at = 0.0
         self._stale_since: float | None = None
 
     @property
@@ -222,21 +222,25 @@ class Replicas:
             self._advance_rebuilds(raft, findings, leader)
             while self._waiters and not self._awaited(raft, findings):
                 self._waiters.pop(0).callback(self.status())
-            if leader is not None and now >= self._transfer_at and (heirs := self._better_leaders(leader, findings)):
-                self._transfer_at = now + RETRY_S
-                leader.reconfiguration.transfer_for_room({heir: leader.progress[heir] for heir in heirs})
         if leader is not None and self._is_check_due(leader, findings, now):
             self._propose_quietly(self._check_entry(raft))
 
-    def _better_leaders(self, leader: Leader, findings: Findings) -> list[str]:
-        """Return the servers that should lead instead of this one; none if this one may stay."""
-        if self.is_quarantined:
-            out = [server_id for server_id, alarm in findings.alarms.items() if alarm.is_quarantined]
-            return [server_id for server_id in leader.progress if server_id not in out]
-        is_needed = any(can_take(leader, server_id, index) for server_id, index in _rebuilds(findings).items())
-        if not is_needed or leader.raft.server_id in findings.sources or self._awaited(leader.raft, findings):
+    def quarantined(self) -> list[str]:
+        """Return the members that the table quarantines."""
+        raft, findings = self._server.raft, self._findings
+        if raft is None or findings is None or not findings.alarms:
             return []
-        return [server_id for server_id in findings.sources if server_id in leader.progress]
+        return [server_id for server_id, alarm in findings.alarms_of(_members(raft)).items() if alarm.is_quarantined]
+
+    def sources(self) -> Collection[str] | None:
+        """Return the servers that should lead, because a rebuild needs their state; None if any may lead."""
+        raft, findings = self._server.raft, self._findings
+        if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
+            return None
+        if not any(can_take(leader, server_id, index) for server_id, index in _rebuilds(findings).items()):
+            return None
+        # The reports that are on their way may yet confirm this server's state.
+        return findings.sources if raft.server_id in findings.sources or not self._awaited(raft, findings) else None
 
     def _note_staleness(self, raft: Raft, now: float) -> None:
         if not self._table.needs_check(self._server.identity.cluster_id, _members(raft)):
@@ -294,8 +298,7 @@ class Replicas:
             return []
         down = getattr(raft.role, "silent_voters", ())
         if isinstance(raft.role, Leader):
-            timeout = raft.settings.max_election_ticks
-            down = [server_id for server_id, peer in raft.role.progress.items() if peer.silent_ticks >= timeout]
+            down = [server_id for server_id in raft.role.progress if self._server.is_down(raft.role, server_id)]
         up = {*raft.membership.members} - {*down, *_rebuilds(findings)}
         return [server_id for server_id in findings.current.missing if server_id in up]
 
@@ -395,8 +398,7 @@ class Replicas:
             raise CheckRefused(
                 f"{server_id} is quarantined, because another state was chosen. To give up that state, add --force"
             )
-        peer = raft.leader().progress.get(server_id)
-        if peer is not None and peer.silent_ticks >= raft.settings.max_election_ticks:
+        if server_id != raft.server_id and self._server.is_down(raft.leader(), server_id):
             raise CheckRefused(f"{server_id} is down, and no other server would serve until it is back; start it first")
         return Rebuild({other: directory for other, directory in members.items() if other != server_id}, server_id)
 

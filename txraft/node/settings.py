@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from txraft.core.progress import DEFAULT_PRIORITY
 from txraft.core.raft import RaftSettings
 
 TICKS_PER_HEARTBEAT = 8
@@ -49,6 +50,7 @@ class NodeSettings:
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
     check_percent: int = 2
+    leader_priority: int = DEFAULT_PRIORITY
 
     @property
     def tick_s(self) -> float:

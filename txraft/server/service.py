@@ -95,32 +95,12 @@ class ServerService(MultiService):
     def stopService(self) -> Deferred[Any]:
         """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
         stop: Callable[[], Deferred[Any]] = super().stopService
-        successor = _successor(self._node)
-        if successor is None:
-            return stop()
-        log.info("transferring the leadership to {successor} before the stop", successor=successor)
-        transfer = self._node.transfer_leadership(successor)
-        transfer.addErrback(lambda failure: log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()))
-        return transfer.addCallback(lambda _: stop())
+        return self._node.succession.leave().addCallback(lambda _: stop())
 
     def _failed(self, error: FatalError) -> None:
         advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
         log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=advice)
         self._on_failure()
-
-
-def _successor(node: RaftNode) -> str | None:
-    """Return the connected voter with the longest log, or None if there is none, or `node` doesn't lead."""
-    status = node.status()
-    if status.role != "leader":
-        return None
-    timeout_s = node.settings.max_election_timeout / 1000
-    voters = {
-        member.server_id: member.match_index or 0
-        for member in status.members
-        if member.role == "voter" and member.link == "connected" and (member.silent_s or 0) < timeout_s
-    }
-    return status.transfer_to or max(voters, key=voters.__getitem__, default=None)
 
 
 class ServerProcess(ServerService):
