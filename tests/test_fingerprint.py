@@ -1,0 +1,134 @@
+"""Which changes of the source the fingerprint notices."""
+
+import importlib
+import itertools
+import sys
+
+import pytest
+
+from txraft.fingerprint import code_of
+from txraft.parts import Jobs
+from txraft.parts.coordinator import Coordinator
+
+BANK = '''
+"""A bank."""
+import attrs
+import rules
+from txraft import Machine, command
+
+
+class Bank(Machine):
+    total: int
+
+    @command
+    def deposit(self, amount: int) -> str:
+        from fees import table
+
+        self.total += min(amount, rules.LIMIT) - table.FEE
+        return f"{self.total:>{amount}} {amount=}"
+'''
+FILES = {
+    "bank.py": BANK,
+    "rules.py": "import calendar_of_fees\nLIMIT = 1000\n",
+    "calendar_of_fees.py": "import rules\nDAY = 1\n",
+    "fees/__init__.py": "",
+    "fees/table.py": "from .base import BASE\nFEE = BASE + 1\n",
+    "fees/base.py": "BASE = 1\n",
+    "unrelated.py": "X = 1\n",
+}
+MIGRATION = """
+    @migration(drop=["x"])
+    def from_version_1(self, old: bank_v1.Bank) -> None:
+        self.total = old.total
+"""
+
+
+@pytest.fixture
+def code(tmp_path, monkeypatch):
+    """Returns the code of `Bank` after these edits, each (file, old, new), with further or other files."""
+    numbers = itertools.count()
+
+    def code(*edits, module="bank", **files):
+        texts = FILES | {f"{name}.py": text for name, text in files.items()}
+        for name, old, new in edits:
+            assert old in texts[name]
+            texts[name] = texts[name].replace(old, new)
+        directory = tmp_path / str(next(numbers))
+        for name, text in texts.items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text)
+        with monkeypatch.context() as patch:
+            patch.syspath_prepend(directory)
+            for name in {name.removesuffix(".py").partition("/")[0] for name in texts}:
+                patch.setitem(sys.modules, name, None)
+                del sys.modules[name]
+            return code_of(importlib.import_module(module).Bank)
+
+    return code
+
+
+def test_the_fingerprint_is_the_same_in_each_release_and_on_each_python(code):
+    assert code().fingerprint == "bcf5b25b2abd"
+
+
+def test_it_covers_the_users_modules_and_no_library(code):
+    assert sorted(code().modules) == ["bank", "calendar_of_fees", "fees.base", "fees.table", "rules"]
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        ("bank.py", "min(", "max("),
+        ("bank.py", "{amount=}", "{amount}"),
+        ("rules.py", "1000", "1000.0"),
+        ("rules.py", "1000", "'1000'"),
+        ("calendar_of_fees.py", "DAY = 1", "DAY = True"),
+        ("fees/base.py", "1", "2"),
+    ],
+)
+def test_a_change_in_any_of_these_modules_counts(code, edit):
+    before, after = code(), code(edit)
+    assert before != after
+    changed = [name for name in before.modules if before.modules[name] != after.modules[name]]
+    assert changed == [edit[0].removesuffix(".py").replace("/", ".")]
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        ("bank.py", "A bank.", "The accounts."),
+        ("bank.py", "    total: int\n", '    # The sum.\n    total: (\n        int\n    )\n    """In cents."""\n'),
+        ("bank.py", "\n", "\r\n"),
+        ("bank.py", '\n"""A bank', '\ufeff\n"""A bank'),
+        ("rules.py", "1000", "1_000"),
+        ("rules.py", "1000\n", "1000\nif __name__ == '__main__':\n    import unrelated\n"),
+        ("unrelated.py", "1", "2"),
+    ],
+)
+def test_comments_formatting_and_other_modules_do_not_count(code, edit):
+    assert code(edit) == code()
+
+
+def test_a_copy_with_other_module_names_is_the_same_code(code):
+    copy = BANK.replace("import rules", "import rules_v1 as rules")
+    edit = ("calendar_of_fees.py", "import rules", "import rules_v1 as rules")
+    assert code(edit, module="bank_v1", bank_v1=copy, rules_v1=FILES["rules.py"], rules="LIMIT = 5") == code()
+
+
+def test_two_modules_that_change_places_are_other_code(code):
+    one, other = (("bank.py", "import rules", f"import {a} as rules, {b} as more") for a, b in ("ab", "ba"))
+    assert code(one, a="LIMIT = 1", b="LIMIT = 2") != code(other, a="LIMIT = 1", b="LIMIT = 2")
+
+
+def test_a_migration_and_its_imports_do_not_count(code):
+    imports = ("bank.py", "import attrs\n", "import attrs\nimport bank_v1\nfrom marks import migration\n")
+    method = ("bank.py", "    total: int\n", f"    total: int\n{MIGRATION}")
+    assert code(imports, method, bank_v1=BANK, marks="migration = lambda drop: lambda method: method") == code()
+
+
+def test_a_deep_expression_and_a_long_number_have_a_fingerprint(code):
+    assert code(("rules.py", "1000", f"{' + '.join('1' * 600)} + 0x{'f' * 5000}")) != code()
+
+
+def test_txrafts_own_classes_and_classes_without_a_file_have_none():
+    assert code_of(Coordinator) is code_of(Jobs[str]) is code_of(type("Typed", (), {"__module__": "nowhere"})) is None
