@@ -17,6 +17,7 @@ class Level(IntEnum):
     V0_1 = 1
     V0_2 = 2
     V0_3 = 3
+    V0_4 = 4
 
     @property
     def release(self) -> str:

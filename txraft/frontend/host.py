@@ -193,7 +193,8 @@ class Host(MultiService):
 
     def all_have_this_release(self) -> bool:
         """Return whether all members know the formats of this server's release of txraft."""
-        return self._node.upgrades.all_know(CURRENT)
+        upgrades = self._node.upgrades
+        return upgrades.all_know(CURRENT) or (self._node.raft is not None and not upgrades.behind(CURRENT))
 
     def memory_bytes(self) -> tuple[int, int]:
         """Return how much memory this process uses now, and how much it has used at most."""

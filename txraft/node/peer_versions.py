@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from txraft.core.leader import Leader
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_version
 from txraft.core.raft import Raft
@@ -33,7 +33,7 @@ class Upgrades:
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
         self._transport = server.transport
         self.is_settled = False
-        self._required = Level.V0_1
+        self._required = self._found = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
         self._version_proposer: Leader | None = None
         self._leader: Leader | None = None
@@ -46,7 +46,11 @@ class Upgrades:
         raft = self._server.raft
         if raft is None:
             return Level.V0_1
-        return Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1
+        return max(self._found, Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1)
+
+    def found(self, level: Level) -> None:
+        """The state shows that the cluster uses this level."""
+        self._found, self.is_settled = max(self._found, level), False
 
     def all_know(self, level: Level) -> bool:
         """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
@@ -79,7 +83,7 @@ class Upgrades:
 
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
-        self.is_settled = self._required >= CURRENT and bool(raft.log.chain.last)
+        self.is_settled = self._required >= max(Level.V0_3, self._found) and bool(raft.log.chain.last)
         if not self.is_settled:
             self._raise_level(raft)
         leader = raft.role
@@ -94,7 +98,8 @@ class Upgrades:
             upgrade = None
         with_version = upgrade is not None
         if self._is_leveled and (with_version or self._machine.version_in_force):
-            upgrade = self._machine.next_upgrade(CURRENT if self.all_know(CURRENT) else Level.V0_2, with_version)
+            # No later level has changed the format of a machine.
+            upgrade = self._machine.next_upgrade(Level.V0_3 if self.all_know(Level.V0_3) else Level.V0_2, with_version)
         self.is_settled &= upgrade is None
         if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
             return
