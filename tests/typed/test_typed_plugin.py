@@ -326,7 +326,7 @@ def test_invented_calls_fit_the_types() -> None:
 )
 def test_the_simulation_finds_wrong_machines(machine: type[Machine], error: type[Exception], why: str) -> None:
     with pytest.raises(error, match=why):
-        simulate(f"{__name__}:{machine.__name__}", seeds=3)
+        simulate(f"{__name__}:{machine.__name__}", seeds=3, strict=True)
 
 
 @pytest.mark.long

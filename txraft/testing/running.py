@@ -7,13 +7,16 @@ import pathlib
 import re
 import shlex
 import time
+import warnings
 from collections.abc import Mapping
+
+import attrs
 
 from txraft.testing.campaign import Totals
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
-from txraft.testing.simulation import Options, Simulation, run_options
-from txraft.testing.workloads.machines import find_simulated
+from txraft.testing.simulation import Options, Report, Simulation, run_options
+from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated
 
 TEST = '''\
 """A failure that `{line}` has found."""
@@ -36,6 +39,8 @@ def simulate(
     first_seed: int = 0,
     profile: str = ALL,
     options: Mapping[str, str] | None = None,
+    *,
+    strict: bool = False,
 ) -> Totals:
     """
     Test a state machine in simulated clusters with faults, like `raftctl simulate --machine`. Return the totals.
@@ -45,34 +50,49 @@ def simulate(
     :param first_seed: the first run's seed.
     :param profile: the kind of faults, as for `raftctl simulate --profile`.
     :param options: the machine's settings, as in raft.conf.
+    :param strict: fail if a command of a typed machine changes the state and then raises an exception, as `raftctl
+        simulate` does. Otherwise, each such method gets one `UserWarning`.
     :raises AssertionError: a run failed. The message says what is wrong, and which command repeats the run.
     :raises ConfigError: the machine can't be found, or doesn't provide `ISimulatedPlugin`.
     """
     find_simulated(machine, options or {})
-    totals = Totals()
+    totals, warned = Totals(), set[str]()
     for seed in range(first_seed, first_seed + seeds):
         run = Options.expand(seed, profile, machine, tuple(sorted((options or {}).items())))
         began = time.process_time()
         try:
-            report = run_options(run)
+            report = run_options(attrs.evolve(run, is_strict=strict))
         except AssertionError as error:
             error.args = (
                 f"{error}\nTo repeat this run (add --scripts DIR to save a short script): {command_line(run)}",
             )
             raise
         totals.add(report, time.process_time() - began)
+        _warn(report, warned)
     return totals
+
+
+def _warn(report: Report, warned: set[str]) -> None:
+    """Show the warnings of a run to the caller of `simulate` or `replay`, unless their methods are in `warned`."""
+    for method, message in report.warnings.items():
+        if method not in warned:
+            warned.add(method)
+            warnings.warn(message, stacklevel=3)
 
 
 def replay(path: str | os.PathLike[str]) -> None:
     """
     Run a script that `raftctl simulate --scripts` has written.
 
+    A command that changes the state and then raises an exception only gets a warning, unless the script was written
+    for that failure.
+
     :param path: the script's file.
     :raises AssertionError: the run fails, as it did when the script was written or in another way.
     """
-    options, schedule = parse_script(pathlib.Path(path).read_text())
-    Simulation(options, schedule).run()
+    text = pathlib.Path(path).read_text()
+    options, schedule = parse_script(text)
+    _warn(Simulation(attrs.evolve(options, is_strict=CHANGED_AND_RAISED in text), schedule).run(), set())
 
 
 def write_regression(options: Options, why: str, directory: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:

@@ -32,6 +32,7 @@ from txraft.testing.checks.bootstrap import SecondCluster, check_bootstrap, requ
 from txraft.testing.checks.endings import Endings
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.open_requests import OpenRequests
+from txraft.testing.checks.replicas import MachineBroken
 from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.coverage.watch import Coverage
 from txraft.testing.faults.kinds import Faults
@@ -89,6 +90,7 @@ class Options:
     :ivar timing: index in `TIMINGS`.
     :ivar limits: index in `LIMITS`.
     :ivar machine: as `state_machine=` in raft.conf. Empty for the built-in registers.
+    :ivar is_strict: whether the run fails if `Report.warnings` has any.
     """
 
     seed: int
@@ -100,6 +102,7 @@ class Options:
     spares: int = 0
     machine: str = ""
     machine_options: tuple[tuple[str, str], ...] = ()
+    is_strict: bool = True
 
     @classmethod
     def expand(
@@ -133,6 +136,7 @@ class Report:
     :ivar reached: the counters of `txraft.testing.coverage`, by name.
     :ivar digest: hash of all messages and faults. The same options and schedule always give the same digest.
     :ivar is_undecided: whether the linearizability check gave up on the clients' history.
+    :ivar warnings: a message for each command that has changed the state and then raised, by its method's name.
     """
 
     options: Options
@@ -144,6 +148,7 @@ class Report:
     leaders: int
     digest: str
     is_undecided: bool
+    warnings: dict[str, str] = attrs.field(factory=dict)
 
 
 @implementer(ILogObserver)
@@ -173,6 +178,13 @@ def _with_rare_collections() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
+class _UnaidedCluster(Cluster):
+    """Its `elect` starts no server. So a new cluster waits for all listed servers, as a real one does."""
+
+    def _late_founders(self) -> list[str]:
+        return []
+
+
 class Simulation:
     """
     One run.
@@ -186,7 +198,7 @@ class Simulation:
         profile = PROFILES[options.profile]
         self.options = options
         self.workload = self._make_workload()
-        self.cluster = Cluster(
+        self.cluster: Cluster = _UnaidedCluster(
             seed=options.seed,
             size=options.size,
             passive=options.spares,
@@ -250,7 +262,10 @@ class Simulation:
         unexpected = [*self.workload.outcomes.unexpected, *self.operators.outcomes.unexpected]
         require(not unexpected, "a request failed with an unexpected exception", *unexpected)
         is_excused = self.cluster.record.histories.is_forked
-        return self._report(is_undecided=not is_excused and not self.workload.check_history())
+        report = self._report(is_undecided=not is_excused and not self.workload.check_history())
+        if report.warnings and self.options.is_strict:
+            raise MachineBroken(next(iter(report.warnings.values())))
+        return report
 
     def _run(self) -> None:
         cluster = self.cluster
@@ -331,6 +346,7 @@ class Simulation:
             leaders=self.cluster.leader_count,
             digest=self._digest.hexdigest(),
             is_undecided=is_undecided,
+            warnings=self.workload.kept_changes if isinstance(self.workload, MachineWorkload) else {},
         )
 
     def _do_operator(self, kind: str, where: str, *words: str) -> None:

@@ -32,6 +32,7 @@ MAX_FAILURES = 100
 """So many commands that raise an exception are checked in a run. Each costs two snapshots."""
 
 KEEPS_CHANGES = "# keeps changes"
+CHANGED_AND_RAISED = "changed the state and then raised an exception"
 
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
@@ -62,6 +63,8 @@ class MachineWorkload:
     The log has the order of all commands, and a deterministic machine answers each query from a state in that order. So
     the history is linearizable if all replicas agree, and no request is answered from an older state than one that was
     answered before the request began.
+
+    :ivar kept_changes: after `check_history`, see `find_kept_changes`.
     """
 
     def __init__(self, machine: str, options: Mapping[str, str], seed: int) -> None:
@@ -71,6 +74,7 @@ class MachineWorkload:
         :param seed: decides how batches are split, and at which index a snapshot is restored.
         """
         self.outcomes = Outcomes()
+        self.kept_changes: dict[str, str] = {}
         # Every other run applies commands one at a time, so that an error names the right one.
         self.chronicle = Chronicle(splits=seed % 2 == 1)
         self._reference = machine
@@ -141,19 +145,21 @@ class MachineWorkload:
             applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
-        if isinstance(self._plugin, TypedPlugin):
-            check_failed_commands(self._build(), self.chronicle)
         check_restore(self._build, self.chronicle, random.Random(self._seed))
         check_in_other_processes(self._reference, self._options, self.chronicle)
+        if isinstance(self._plugin, TypedPlugin):
+            self.kept_changes = find_kept_changes(self._build(), self.chronicle)
         return True
 
 
-def check_failed_commands(replica: TypedStateMachine, chronicle: Chronicle) -> None:
+def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[str, str]:
     """
     Apply the commands to a new replica, and compare its state before and after those that raise an exception.
 
-    :raises MachineBroken: one has changed the state. Its caller would believe that nothing has happened.
+    Return a message for each method that has changed the state then, by its name. Its caller may believe that nothing
+    has happened.
     """
+    found: dict[str, str] = {}
     failures = 0
     for (index, _), step in sorted(chronicle.entries.items()):
         if isinstance(step.what, int):
@@ -165,21 +171,26 @@ def check_failed_commands(replica: TypedStateMachine, chronicle: Chronicle) -> N
         [outcome] = replica.apply(index, [step.what], step.time_ms)
         failures += is_checked
         if is_checked and replica.snapshot()[1:] != before:
-            _report_change(replica.method_of(step.what), outcome, index)
+            method = replica.method_of(step.what)
+            if method.__qualname__ not in found and (message := _describe_change(method, outcome, index)):
+                found[method.__qualname__] = message
+    return found
 
 
-def _report_change(method: Callable[..., Any], outcome: bytes, index: int) -> None:
+def _describe_change(method: Callable[..., Any], outcome: bytes, index: int) -> str:
+    """Return what a method has done; empty if it says that this is intended."""
     with contextlib.suppress(OSError):
         if KEEPS_CHANGES in inspect.getsource(method):
-            return
+            return ""
     try:
         decode_outcome(method, outcome)
     except Exception as error:
         raised = ", ".join([f"{type(error).__name__}: {cut(str(error))}", *getattr(error, "__notes__", ())])
-        raise MachineBroken(
-            f"{method.__qualname__} changed the state and then raised an exception, at index {index}: {raised}\n"
+        return (
+            f"{method.__qualname__} {CHANGED_AND_RAISED}, at index {index}: {raised}\n"
             f"  The change stays. Check first, or write the comment `{KEEPS_CHANGES}` in the method"
-        ) from None
+        )
+    return ""
 
 
 def _draw(draw: Callable[[random.Random], object], rng: random.Random) -> bytes:

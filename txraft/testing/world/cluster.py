@@ -121,11 +121,17 @@ class Cluster:
     def start_without(self, *late_ids: str) -> None:
         """Start all servers. These ones only answer, so that entry 1 names them. They crash while they are empty."""
         self.start()
+        self._elect_without(late_ids)
+
+    def _elect_without(self, late_ids: Sequence[str], seconds: float = 10.0) -> None:
+        """Elect a leader while these servers, which have just started, only answer handshakes. Then crash them."""
         for server_id in late_ids:
             self.pause(server_id)
-        self.elect()
-        for server_id in late_ids:
-            self.crash(server_id)
+        try:
+            require(self.run_until(self._has_working_leader, seconds), "no leader was elected in time", seconds)
+        finally:
+            for server_id in late_ids:
+                self.crash(server_id)
 
     def _start(self, server: Server) -> None:
         assert server.node is None, f"{server.server_id} runs already"
@@ -508,12 +514,24 @@ class Cluster:
         """
         Run until a leader has committed its first entry, and return its node.
 
+        A majority of the servers is enough, also in a new cluster. Real servers would wait until all have answered
+        once. So if they still wait after `seconds`, the stopped ones run for a moment, as in `start_without`.
+
         :raises InvariantBroken: there is none after this many simulated seconds.
         """
-        require(self.run_until(self._has_working_leader, seconds), "no leader was elected in time", seconds)
+        if not self.run_until(self._has_working_leader, seconds):
+            late_ids = self._late_founders()
+            require(bool(late_ids), "no leader was elected in time", seconds)
+            self.start(*late_ids)
+            self._elect_without(late_ids, seconds)
         leader = self.leader()
         assert leader is not None
         return leader
+
+    def _late_founders(self) -> list[str]:
+        """Return the stopped minority that the founders of a new cluster wait for. Empty if that isn't the case."""
+        stopped = [server_id for server_id in self.founders if self.servers[server_id].node is None]
+        return stopped if self._first_entry is None and 2 * len(stopped) < len(self.founders) else []
 
     def _has_working_leader(self) -> bool:
         leader = self.leader()
