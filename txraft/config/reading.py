@@ -254,10 +254,13 @@ def parse_config(
     reading = _Reading(path)
     problems = reading.problems
     reading.add(from_file(text, path, problems))
+    file_alone = _Reading(path, reading.found)
     reading.add(from_environment(environ or {}))
     reading.add(from_overrides(overrides, problems))
     options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
+    reading.judge_variables_like_servers(values["core_map_file"])
+    reading.warn_of_data_left_behind(values, file_alone)
     if not problems:
         reading.resolve_addresses(values)
     if problems:
@@ -284,9 +287,10 @@ def parse_config(
 class _Reading:
     """The settings that were found so far, and what is wrong with them. `path` is empty if there is no file."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, found: Mapping[str, Setting] | None = None) -> None:
         self.path = path
-        self.found: dict[str, Setting] = {}
+        self.found = dict(found or {})
+        self._like_servers: list[Setting] = []
         self.machine_keys: Mapping[str, Key] | None = None
         self.problems: list[ConfigError] = []
         self.warnings: list[str] = []
@@ -370,6 +374,8 @@ class _Reading:
         elif name.startswith(f"{KEYS['state_machine'].default}_"):
             # One image or manifest may serve every state machine. The user has chosen another one than the default.
             del self.found[name]
+        elif similar == ["servers"]:
+            self._like_servers.append(self.found.pop(name))
         elif similar:
             self.refuse(f"unknown variable; did you mean {PREFIX}{similar[0].upper()}?", name)
         else:
@@ -377,12 +383,53 @@ class _Reading:
             self.warn(f"this variable is ignored, because there is no key {name}", name)
             del self.found[name]
 
+    def judge_variables_like_servers(self, core_map_file: str | None) -> None:
+        """
+        Ignore a variable such as TXRAFT_SERVER, which clients use for their own purposes.
+
+        Refuse it where it may be a typo of TXRAFT_SERVERS that matters: the server could begin a cluster of one.
+        """
+        for variable in self._like_servers:
+            if "servers" in self.found or _has_started(core_map_file):
+                problem = f"this variable is ignored, because there is no key {variable.name}"
+                self.warnings.append(str(ConfigError(problem, variable.where)))
+            else:
+                problem = (
+                    f"unknown variable; did you mean {PREFIX}SERVERS? If it is for another program, set `servers` "
+                    "for this server's first start"
+                )
+                self.problems.append(ConfigError(problem, variable.where))
+
+    def warn_of_data_left_behind(self, values: Mapping[str, Any], file_alone: _Reading) -> None:
+        """Warn if TXRAFT_DATA_DIR names a directory without data, and the server would have data without it."""
+        setting = self.found.get("data_dir")
+        if (
+            setting is None
+            or not setting.is_variable
+            or not values["data_dir"]
+            or _has_started(values["core_map_file"])
+        ):
+            return
+        other = file_alone._paths(["core_map_file"])
+        if _has_started(other["core_map_file"]):
+            source = f"data_dir at {file_alone.where('data_dir')}" if "data_dir" in file_alone.found else "the default"
+            self.warn(
+                f"this server begins without data in {values['data_dir']!r}, although there is data in "
+                f"{other['data_dir']!r} ({source}). To use that data, stop the server and unset the variable",
+                "data_dir",
+            )
+            self.path_warnings.append(self.warnings[-1])
+
     def values(self) -> dict[str, Any]:
         """Return the value of each key, with absolute paths."""
-        paths = dict.fromkeys(["data_dir", *(name for name, key in KEYS.items() if key.kind is PATH)])
-        values = {name: self._value(name) for name in KEYS if name not in paths}
+        paths = [name for name, key in KEYS.items() if key.kind is PATH]
+        return {name: self._value(name) for name in KEYS if name not in paths} | self._paths(paths)
+
+    def _paths(self, names: Iterable[str]) -> dict[str, str | None]:
+        """Return the absolute paths of `data_dir` and of these keys."""
+        values: dict[str, str | None] = {}
         home = os.path.dirname(os.path.abspath(self.path)) if self.path else os.getcwd()
-        for name in paths:
+        for name in dict.fromkeys(["data_dir", *names]):
             values[name] = self._path(name, (values["data_dir"] or home) if name in _RELATIVE_TO_DATA_DIR else home)
         return values
 
@@ -439,7 +486,7 @@ class _Reading:
             values["servers"] = (values["server_id"],)
         if not self.problems:
             # A server that has started before ignores the list, so it may name anybody.
-            is_first_start = not os.path.exists(values["core_map_file"])
+            is_first_start = not _has_started(values["core_map_file"])
             self._check_servers(values["servers"], values["server_id"], is_first_start)
             self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
 
@@ -469,6 +516,11 @@ class _Reading:
         others = (address for server in servers for address in look_up(_host(server)))
         is_fatal = is_first_start and not all(map(is_loopback, others))
         (self.refuse if is_fatal else self.warn)(problem, "interface")
+
+
+def _has_started(core_map_file: str | None) -> bool:
+    """Return True if a server has run with this state file. None: its path was refused."""
+    return core_map_file is not None and os.path.exists(core_map_file)
 
 
 def _holds_data(path: str) -> bool:

@@ -1,0 +1,101 @@
+"""Release 0.2 ignored the environment. So scripts and clients may have their own variables such as TXRAFT_SERVER."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from txraft.config.reading import parse_config
+
+IGNORED = "TXRAFT_SERVER: this variable is ignored, because there is no key server"
+
+
+def parse(home, text, *overrides, **variables):
+    return parse_config(text, str(home / "raft.conf"), overrides, environ=variables)
+
+
+def give_data(directory, name="raft.state"):
+    directory.mkdir()
+    (directory / name).write_bytes(b"a server has started here")
+
+
+@pytest.mark.parametrize(
+    ("text", "directory", "name", "source"),
+    [
+        ("data_dir=data", "data", "raft.state", "data_dir at {home}/raft.conf:1"),
+        ("core_map_file=state\ndata_dir='my data'", "my data", "state", "data_dir at {home}/raft.conf:2"),
+        ("", "raft-data", "raft.state", "the default"),
+    ],
+)
+def test_the_variable_wins_and_a_warning_names_both_directories(tmp_path, text, directory, name, source):
+    give_data(tmp_path / directory, name)
+    give_data(tmp_path / "other", "lost+found")
+    config = parse(tmp_path, text, TXRAFT_DATA_DIR="other")
+    assert config.data_dir == str(tmp_path / "other")
+    [warning] = config.warnings
+    assert warning.startswith(
+        f"TXRAFT_DATA_DIR: this server begins without data in '{tmp_path}/other', although there is data in "
+        f"'{tmp_path}/{directory}' ({source.format(home=tmp_path)})"
+    )
+
+
+@pytest.mark.parametrize("with_data", [(), ("other",), ("data", "other")])
+def test_there_is_no_warning_unless_only_the_directory_of_the_file_has_data(tmp_path, with_data):
+    for name in with_data:
+        give_data(tmp_path / name)
+    assert parse(tmp_path, "data_dir=data", TXRAFT_DATA_DIR="other").warnings == ()
+
+
+def test_there_is_no_warning_if_the_variable_changes_nothing(tmp_path):
+    give_data(tmp_path / "data")
+    assert parse(tmp_path, "data_dir=data", TXRAFT_DATA_DIR="./data/").warnings == ()
+    assert parse(tmp_path, "data_dir=data", "data_dir=third", TXRAFT_DATA_DIR="other").warnings == ()
+
+
+def test_the_variable_still_replaces_a_value_that_would_be_refused(tmp_path):
+    assert parse(tmp_path, "data_dir={{ data_dir }}", TXRAFT_DATA_DIR="other").warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "overrides", "variables"),
+    [("servers=127.0.0.1", (), {}), ("", ("servers=127.0.0.1",), {}), ("", (), {"TXRAFT_SERVERS": "127.0.0.1"})],
+    ids=["file", "--set", "variable"],
+)
+def test_the_variable_of_a_client_is_ignored_if_servers_is_set(tmp_path, text, overrides, variables):
+    config = parse(tmp_path, text, *overrides, TXRAFT_SERVER="10.0.0.1:8877", **variables)
+    assert (config.servers, config.warnings, "server" in config.places) == (("127.0.0.1:29922",), (IGNORED,), False)
+
+
+def test_it_is_ignored_if_the_server_has_data_and_else_refused(tmp_path):
+    with pytest.raises(ExceptionGroup) as caught:
+        parse(tmp_path, "data_dir=data", TXRAFT_SERVER="10.0.0.1,10.0.0.2")
+    [error] = caught.value.exceptions
+    assert str(error).startswith("TXRAFT_SERVER: unknown variable; did you mean TXRAFT_SERVERS?")
+    give_data(tmp_path / "data")
+    assert parse(tmp_path, "data_dir=data", TXRAFT_SERVER="10.0.0.1,10.0.0.2").warnings == (IGNORED,)
+
+
+@pytest.mark.parametrize(("text", "variables"), [("server=a", {}), ("", {"TXRAFT_DATADIR": "a"})])
+def test_other_typos_are_still_refused(tmp_path, text, variables):
+    give_data(tmp_path / "raft-data")
+    with pytest.raises(ExceptionGroup):
+        parse(tmp_path, f"servers=127.0.0.1\n{text}", **variables)
+
+
+@pytest.mark.process
+@pytest.mark.long
+def test_a_real_server_starts_with_both_variables_and_warns(tmp_path, stack):
+    rpc_port, admin_port, port = free_ports(3)
+    settings = ["servers=127.0.0.1", f"rpc_port={rpc_port}", f"http_server_port={admin_port}", f"kv_port={port}"]
+    (tmp_path / "raft.conf").write_text("\n".join([*settings, "data_dir=data"]))
+    serve = [*TWISTD, "-n", "--pidfile=", "raftcore", "--config", "raft.conf"]
+    first = stack.enter_context(started(["env", f"TXRAFT_SERVER=127.0.0.1:{port}", *serve], tmp_path))
+    wait_until(lambda: ask(port, "set a 1").startswith("OK"), "the server takes writes")
+    terminate(first)
+    assert IGNORED in (tmp_path / "output").read_text()
+
+    stack.enter_context(started(["env", "TXRAFT_DATA_DIR=other", *serve], tmp_path))
+    wait_until(lambda: ask(port, "DBSIZE") == ":0", "the server is empty")
+    warning = f"without data in '{tmp_path}/other', although there is data in '{tmp_path}/data'"
+    assert warning in (tmp_path / "output").read_text()
+    assert warning in " ".join(run([*RAFTCTL, "why", "--config", "raft.conf"], tmp_path).stdout.split())
