@@ -35,6 +35,9 @@ class LocalServer:
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas`.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
         has replaced its state. See `txraft.node.leadership`.
+    :ivar is_on_standby: whether this server refuses clients because of a deployment. See `txraft.node.deployments`.
+    :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
+    :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     """
 
     def __init__(
@@ -53,11 +56,12 @@ class LocalServer:
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
+        self.is_on_standby = self.is_unconfirmed = self.holds_commands = False
 
     @property
     def can_serve(self) -> bool:
         """Whether this server's state is fit to answer clients. If not, it is no successor, and stays no leader."""
-        return not (self.is_replaying or self.is_quarantined)
+        return not (self.is_replaying or self.is_quarantined or self.is_unconfirmed)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
         """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""

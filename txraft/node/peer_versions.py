@@ -92,6 +92,9 @@ class Upgrades:
             return
         if leader.reconfiguration.catching_up:
             leader.reconfiguration.keep_from_voting(self._unfit(leader))
+        if self._server.holds_commands:
+            self.is_settled = False
+            return
         upgrade = self._machine.upgrade
         self.is_settled &= upgrade is None
         if upgrade is not None and not self._may_change_version(leader):
