@@ -187,8 +187,8 @@ def test_a_member_that_has_moved_to_another_port_is_told_of_and_stays_the_member
     config.write_text(config.read_text().replace(f"rpc_port={b.rpc_port}", f"rpc_port={port}\nserver_id={moved_id}"))
     b.start(cluster.stack)
     assert "Done." in succeeded(cluster.raftctl("move", moved_id, f"127.0.0.1:{port}", at=a))
-    assert ask(a.client_port, "set key value").startswith("OK")
-    wait_until(lambda: b.has_on_disk(b"value"), "it is reached")
+    assert ask(a.client_port, "set key after-the-move").startswith("OK")
+    wait_until(lambda: b.has_on_disk(b"after-the-move"), "it is reached")
     [member] = [one for one in cluster.status(a)["members"] if one["server_id"] == moved_id]
     assert (member["role"], member["address"], member["link"]) == ("learner", f"127.0.0.1:{port}", "connected")
     assert cluster.raftctl("move", moved_id, f"127.0.0.1:{a.rpc_port}", at=a).returncode == 1
