@@ -33,13 +33,28 @@ SELECTED = pathlib.Path(__file__).with_name("seeds.toml")
 Seed = tuple[str, int]
 """A profile, and a number."""
 
-FIRST = dict.fromkeys(PROFILES, 10) | {"calm": 3, "laggards": 6, "late": 30, "strangers": 30}
+FIRST = dict.fromkeys(PROFILES, 10) | {"calm": 3, "laggards": 6, "late": 25, "partitions": 25, "strangers": 30}
 """How many first seeds of each profile run. Slow profiles have fewer, and those with the rarest outcomes have more."""
 
 LIKELY = {
     "ignored: a leader is alive": ("strangers",),
+    "pre-candidate RequestVoteResponse: term raised": ("late",),
+    "AppendEntriesResponse: term raised": ("partitions",),
+    "term raised": ("traffic", "partitions", "late"),
+    "pre-candidate RequestVote:": ("late", "elections", "handovers"),
+    "TimeoutNow": ("handovers",),
+    "leader AppendEntriesResponse: ignored": ("handovers", "removals"),
+    **dict.fromkeys(("M05", "M06", "M23"), ("handovers", "removals")),
+    **dict.fromkeys(("S02", "S03"), ("laggards",)),
+    "C14": ("sessions",),
+    "D10": ("disks", "late", "partitions"),
+    "T01": ("standard",),
 }
-"""The profiles to search for an outcome that has these words in its name. For other outcomes, all are searched."""
+"""
+The profiles to search for an outcome that has these words in its name. The first row that fits counts.
+
+Without one, all profiles are searched.
+"""
 
 ROUND = 8
 """The search tries so many seeds at a time. It doesn't depend on the cores, so that all hosts try the same seeds."""
