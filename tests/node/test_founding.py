@@ -13,6 +13,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import ChangeRefused, OutdatedData, Stopped
+from txraft.formats.codec import decode_hello
 from txraft.interfaces import Identity, Recovered
 from txraft.node.identity import REDIAL_S
 from txraft.node.startup import without_stored_wish
@@ -298,3 +299,105 @@ def test_a_transport_that_passes_on_no_wishes_still_bootstraps_a_cluster(monkeyp
 
     monkeypatch.setattr(SimulatedTransport, "identities", identities)
     with_data()
+
+
+def crash_while_empty(cluster, server_id):
+    """Let a server hear from the leader, and crash just before its first entry is on its disk."""
+    node = cluster.node(server_id)
+    assert cluster.run_until(lambda: bool(node.identity.cluster_id))
+    cluster.network.partition((server_id,), tuple({*cluster.ids} - {server_id}))
+    cluster.run(0.05)
+    assert are_empty(cluster, server_id)
+    cluster.crash(server_id)
+    cluster.network.heal()
+
+
+def test_a_server_that_crashes_just_before_it_writes_entry_1_keeps_its_vote():
+    cluster = Cluster()
+    cluster.start("s1", "s2")
+    cluster.node("s1").bootstrap()
+    crash_while_empty(cluster, "s2")
+    cluster.run(2)
+    cluster.start("s2")
+    assert result(cluster, cluster.elect().propose(b"x")) == 1
+
+
+def test_a_late_server_that_crashes_before_it_writes_entry_1_helps_to_replace_the_leader():
+    cluster = Cluster()
+    cluster.start_without("s3")
+    leader = cluster.elect()
+    assert result(cluster, leader.propose(b"x")) == 1
+    # With answers from all, it would write entry 1 by itself.
+    cluster.network.partition(("s3",), tuple({"s1", "s2"} - {leader.settings.server_id}))
+    cluster.start("s3")
+    crash_while_empty(cluster, "s3")
+    cluster.crash(leader.settings.server_id)
+    cluster.start("s3")
+    assert result(cluster, cluster.elect().propose(b"y")) == 2
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_a_listed_server_that_is_added_stores_the_cluster_id_before_any_data(from_snapshot):
+    """Its data don't tell it which cluster they belong to."""
+    cluster = with_data(passive=1, snapshot_log_bytes=4096)
+    leader = cluster.leader()
+    if from_snapshot:
+        for _ in range(20):
+            result(cluster, leader.propose(bytes(1000)))
+        assert cluster.run_until(lambda: leader.raft.log.base_index > 0)
+    edit_servers(cluster, cluster.ids)
+    cluster.start("s4")
+    leader.change_membership(Change(voters=("s4",))).addErrback(lambda _: None)
+    new = cluster.node("s4")
+    assert cluster.run_until(lambda: new.snapshots.receiver.received_count or new.raft.log.durable_index)
+    assert new.snapshots.receiver.received_count == from_snapshot
+    cluster.crash("s4", "none")
+    cluster.start("s4")
+    assert cluster.node("s4").identity.cluster_id == leader.identity.cluster_id
+
+
+def is_claimed(cluster, server_id, by):
+    """Return whether `by` would now stop a cluster of one that has taken over the address of `server_id`."""
+    return decode_hello(cluster.servers[by].transport.hello_to(server_id)).receiver_incarnation != 0
+
+
+def is_ever_claimed(cluster, server_id, seconds):
+    running = [node.settings.server_id for node in cluster.running()]
+    return cluster.run_until(lambda: any(is_claimed(cluster, server_id, by) for by in running), seconds)
+
+
+def without_a_follower(**options):
+    cluster = with_data(**options)
+    gone, other, *_ = sorted({*cluster.founders} - {cluster.leader().settings.server_id})
+    cluster.crash(gone)
+    return cluster, gone, other
+
+
+def test_a_removed_server_is_not_claimed_after_an_election_or_a_restart():
+    cluster, gone, other = without_a_follower()
+    leader_id = cluster.leader().settings.server_id
+    assert is_claimed(cluster, gone, by=leader_id)
+    result(cluster, cluster.leader().change_membership(Change(removed=(gone,))))
+    assert not is_ever_claimed(cluster, gone, 5)
+    cluster.crash(leader_id)
+    cluster.crash(other)
+    cluster.start(other)
+    assert not is_ever_claimed(cluster, gone, 3)
+    cluster.start(leader_id)
+    assert not is_ever_claimed(cluster, gone, 5)
+    assert cluster.leader() is not None
+
+
+def test_a_removed_server_is_not_claimed_by_a_member_that_has_missed_the_removal():
+    cluster, gone, late = without_a_follower(size=5)
+    cluster.crash(late)
+    result(cluster, cluster.leader().change_membership(Change(removed=(gone,))))
+    cluster.start(late)
+    assert gone in cluster.node(late).raft.membership.members
+    assert not is_ever_claimed(cluster, gone, 3)
+
+
+def test_a_member_is_claimed_by_a_server_that_has_been_without_a_leader_for_a_while():
+    cluster, gone, other = without_a_follower()
+    cluster.crash(cluster.leader().settings.server_id)
+    assert cluster.run_until(lambda: is_claimed(cluster, gone, by=other), 2)

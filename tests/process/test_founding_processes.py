@@ -284,3 +284,49 @@ def test_a_client_does_not_move_to_another_cluster_at_an_address_that_it_has_lea
         foreign.kill()
         start([given, learned], [given, learned], BANK)
         assert bank.balance("ann") == 5
+
+
+@long
+def test_a_removed_server_may_begin_a_new_cluster_at_its_address(machines):
+    *others, removed = everybody = machines(3)
+    start(everybody, everybody)
+    write(everybody)
+    have_it(everybody)
+    removed.wipe()
+    leader_of(others).does("remove", removed.id)
+    for server in others:
+        server.kill()
+    start([removed], [removed])
+    assert ask(leader_of([removed]).client_port, "set key new").startswith("OK")
+    # The new leader tells the previous members of their removal.
+    start(others, others)
+    have_it(others)
+    wait_until(lambda: "belongs to another one" in (removed.directory / "output").read_text(), "a member connects")
+    assert ask(removed.client_port, "get key") == "OK new"
+
+
+DIES_AT_ITS_FIRST_ENTRY = """
+import os, time
+from txraft.core.log import Log
+
+def die(*_):
+    time.sleep(0.5)  # Whatever is being written reaches the disk.
+    os._exit(9)
+
+Log.merge = die
+"""
+
+
+@long
+def test_a_server_that_dies_just_before_it_writes_entry_1_elects_a_leader_after_its_restart(machines):
+    first, second, _ = everybody = machines(3)
+    hook = second.directory / "sitecustomize.py"
+    hook.write_text(DIES_AT_ITS_FIRST_ENTRY)
+    second.paths = (*second.paths, second.directory)
+    start([first, second], everybody)
+    first.does("bootstrap")
+    assert second.process.wait(DEADLINE_S) == 9
+    first.says("No leader is known")
+    hook.unlink()
+    start([second], everybody)
+    write([first, second])

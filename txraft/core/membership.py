@@ -130,12 +130,15 @@ class Contact:
 
     `address` is host:port, or empty if the server is reached at its id. `incarnation` is its data directory id in the
     log, or 0 if the log has none. `is_leaving`: it was removed, and may not have learned of that yet.
+    `is_claimed`: it is a member at present, as far as this server can know. Only then does the handshake name its data
+    directory, which stops a server that has lost that directory and has bootstrapped alone.
     """
 
     server_id: str
     address: str = ""
     incarnation: int = 0
     is_leaving: bool = False
+    is_claimed: bool = True
 
 
 class MembershipHistory:

@@ -334,7 +334,7 @@ class Registry:
             level=CURRENT,
             version=__version__,
             wish="" if us.cluster_id else us.wish or "",
-            receiver_incarnation=contact.incarnation if contact is not None else 0,
+            receiver_incarnation=contact.incarnation if contact is not None and contact.is_claimed else 0,
         )
         return frame(encode_hello(hello))
 

@@ -68,12 +68,18 @@ def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> s
         # Before release 0.3, the first leader completed the id. Another leader may have drawn another one.
         committed = raft.memberships.at(raft.commit_index).cluster_id
         return newest if ids.recoveries(newest) else committed if ids.has_epoch(committed) else known
-    first = raft.memberships.at(1)
-    if first.incarnation(identity.server_id) == identity.incarnation and ids.has_epoch(first.cluster_id):
-        return first.cluster_id
+    if first := _cluster_of_entry_1(identity, raft):
+        return first
     # Not from the log, whose first entries may be from before a recovery.
     leader = transport.identities().get(raft.leader_id or "")
     return leader.cluster_id if leader is not None else ""
+
+
+def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
+    """Return the cluster's id in the first entry, if that entry names this data directory. Else an empty string."""
+    first = raft.memberships.at(1)
+    is_named = first.incarnation(identity.server_id) == identity.incarnation
+    return first.cluster_id if is_named and ids.has_epoch(first.cluster_id) else ""
 
 
 def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
@@ -147,22 +153,43 @@ class Belonging:
         raft = self._raft
         if raft.memberships.current is self._noted:
             return
-        cluster_id = known_cluster_id(self._server.identity, raft, self._transport)
+        cluster_id = self._note_id()
+        if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
+            self._noted = raft.membership
+        if cluster_id != self._stored_id and not self._awaits_entry_1(cluster_id):
+            self.store_id()
+
+    def _note_id(self) -> str:
+        cluster_id = known_cluster_id(self._server.identity, self._raft, self._transport)
         if cluster_id != self._server.identity.cluster_id:
             self._server.identity = attrs.evolve(self._server.identity, cluster_id=cluster_id, wish="")
             self._transport.join(cluster_id)
-        if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
-            self._noted = raft.membership
-        # Entry 1 comes first: if all servers had the id and none had the entry, no server could campaign.
-        if cluster_id == self._stored_id or (self._is_writing_entry_1 and raft.log.durable_index == 0):
+            if not self._is_writing_entry_1:
+                self.end(ChangeRefused(f"this server has just joined the cluster {cluster_id}"))
+        return cluster_id
+
+    def _awaits_entry_1(self, cluster_id: str) -> bool:
+        """
+        Return whether entry 1 may name this server, and has yet to reach its disk. The id is stored after that entry.
+
+        A server that starts with an id and an empty log may have lost entries, and has no vote. After a crash between
+        the two writes, a new cluster could so be left without a majority for ever.
+        """
+        log = self._raft.log
+        if log.durable_index or self._stored_id or not self._wish:
+            return False
+        # With any other first entry, the id comes first: a restart couldn't tell which cluster the entries belong to.
+        return log.last_index == 0 or _cluster_of_entry_1(self._server.identity, self._raft) == cluster_id
+
+    def store_id(self) -> None:
+        """Store the cluster's id now, if it is known. Call this before a snapshot is received."""
+        self._note_id()
+        if (cluster_id := self._server.identity.cluster_id) == self._stored_id:
             return
-        # At once: a server that dies before its next write, and is then removed, could never learn that.
         self._stored_id = cluster_id
         self._store.join(cluster_id).addErrback(self._server.on_failure)
-        if not self._is_writing_entry_1:
-            self.end(ChangeRefused(f"this server has just joined the cluster {cluster_id}"))
         while self._requests:
-            self._requests.pop(0).callback(raft.memberships.at(1))
+            self._requests.pop(0).callback(self._raft.memberships.at(1))
 
     # -- bootstrapping
 

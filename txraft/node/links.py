@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from txraft.core.candidate import named_servers
 from txraft.core.leader import Leader
 from txraft.core.membership import Contact
 from txraft.core.raft import Raft
 from txraft.seams import ITransport
+
+CLAIM_TIMEOUTS = 3
+"""A server claims the members in its log after so many election timeouts without a sign of a leader."""
 
 
 class Links:
@@ -21,14 +25,15 @@ class Links:
 
     def contacts(self) -> tuple[Contact, ...]:
         """Return the servers to keep links to. Until the log names members, these include the listed ones."""
-        found = contacts(self._raft)
+        claimed = self._raft.membership.members if _knows_the_members(self._raft) else ()
+        found = tuple(replace(each, is_claimed=each.server_id in claimed) for each in contacts(self._raft))
         if self._raft.membership.members:
             return found
         return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
 
     def note(self) -> None:
         """Keep links to the right servers. Call this at every flush."""
-        if (key := contacts_key(self._raft)) == self._key:
+        if (key := (contacts_key(self._raft), _knows_the_members(self._raft))) == self._key:
             return
         self._key = key
         if (peers := self.contacts()) != self._peers:
@@ -40,6 +45,18 @@ class Links:
         """Tell the core what the handshakes have said."""
         raft.introduce({server_id: peer.incarnation for server_id, peer in self._transport.identities().items()})
         self._met(raft)
+
+
+def _knows_the_members(raft: Raft) -> bool:
+    """
+    Return whether no server is known to have a newer membership than this one.
+
+    A server that has just started, or catches up, may have members that were removed long ago. So the leader speaks for
+    the cluster, and the others only if there is none.
+    """
+    if raft.leaderless_ticks < CLAIM_TIMEOUTS * raft.settings.max_election_ticks:
+        return raft.role.leader_id == raft.server_id
+    return raft.membership.incarnation(raft.server_id) == raft.incarnation and not named_servers(raft)
 
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:

@@ -580,6 +580,7 @@ class RaftNode(Service):
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             belonging = Belonging(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
+            self.snapshots.receiver.offered = belonging.store_id
             self._disk_room, self._peer_disks = DiskRoom(self._store, self._clock), PeerDisks(raft)
             self._transport.set_history(
                 # Without syncs, a power failure loses data, which the operator has accepted.

@@ -248,6 +248,7 @@ class SnapshotReceiver:
     :ivar received_count: how many snapshots have arrived whole.
     :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
     :ivar is_wanted: whether to receive a snapshot although this server has its entries. See `txraft.node.rebuilding`.
+    :ivar offered: called when the leader offers a snapshot that this server needs.
     :ivar before_receiving: fires when a snapshot may be written to the disk.
     :ivar _install: called with a durable snapshot, and with the function that makes it the state. That function is None
         if this server has all entries of the snapshot.
@@ -262,6 +263,7 @@ class SnapshotReceiver:
     received_count: int = 0
     failure: str = ""
     is_wanted: Callable[[Snapshot], bool] = lambda offer: False
+    offered: Callable[[], None] = lambda: None
     before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
     _incoming: Incoming | None = None
     _said_at: float = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
@@ -298,6 +300,7 @@ class SnapshotReceiver:
         # `LogLimit`.
         if offer.meta.last_index <= min(raft.commit_index, raft.log.durable_index) and not self.is_wanted(offer):
             return succeed(NotNeeded(offer, lambda: self._install(offer, None)))
+        self.offered()
         newest = next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= offer.meta.last_index:
             # An earlier transfer was complete, perhaps from another leader. Either the snapshot is still becoming the

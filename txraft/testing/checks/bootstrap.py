@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from txraft.core.candidate import named_servers
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.errors import OutdatedData
+from txraft.node.links import CLAIM_TIMEOUTS
 from txraft.testing.checks.invariants import require
 
 if TYPE_CHECKING:
@@ -50,6 +52,8 @@ def require_noticed(cluster: Cluster, second: Membership) -> bool:
     """
     Let each server that still misses the old disk of a lone founder dial it. The lone founder must stop then.
 
+    Only a leader speaks for its cluster, or a member that has long had no sign of one and knows of no longer log.
+
     Return whether there is such a server.
 
     :raises InvariantBroken: it goes on.
@@ -62,7 +66,10 @@ def require_noticed(cluster: Cluster, second: Membership) -> bool:
         raft = server.node.live_raft() if server.node is not None else None
         if raft is None or server.transport is None or not server.transport.keeps_link_to(lone_id):
             continue
-        if raft.membership.incarnation(lone_id) not in (0, second.incarnation(lone_id)):
+        is_lost = raft.leaderless_ticks > CLAIM_TIMEOUTS * raft.settings.max_election_ticks and not named_servers(raft)
+        is_member = raft.membership.incarnation(server_id) == raft.incarnation
+        speaks = raft.leader_id == server_id or (is_lost and is_member)
+        if speaks and raft.membership.incarnation(lone_id) not in (0, second.incarnation(lone_id)):
             cluster.network.reached(server.transport, lone_id)
             failure = cluster.node(lone_id).failure
             require(isinstance(failure, OutdatedData), "a second cluster of one goes on", lone_id, server_id)
