@@ -16,13 +16,16 @@ from txraft.storage.store import LogStore
 from txraft.storage.writer import IWriter
 
 
-def make_store(config: Config, writer: IWriter, snapshot_writer: IWriter, machine: str = "") -> LogStore:
+def make_store(
+    config: Config, writer: IWriter, snapshot_writer: IWriter, machine: str = "", files: FileSystem | None = None
+) -> LogStore:
     """
     Return the store in `data_dir`. It isn't open yet.
 
     :param machine: the id of the configured state machine, see `txraft.core.machine_id`.
+    :param files: None for those of this process's user.
     """
-    files = FileSystem()
+    files = files or FileSystem()
     return LogStore(
         data_dir=config.data_dir,
         log_file=config.log_file,

@@ -20,6 +20,7 @@ from typing import Any
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import checking_usage
+from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client import AdminClient
 from txraft.admin.problems import NotSaved
@@ -79,7 +80,8 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
 def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Create the data directory of a new cluster from a backup. Works without a running server. Start the server "
-        "afterwards: it is a cluster of one. Then add others with `raftctl add`. Existing data is never changed."
+        "afterwards: it is a cluster of one. Then add others with `raftctl add`. Existing data is never changed. "
+        "Run as root, it writes as the owner of the directory, or of its parent if the directory is new."
     )
     parser.epilog = "Example: raftctl restore monday.backup --config raft.conf"
     parser.add_argument("file", metavar="FILE", help="a file that `raftctl backup` has saved; it stays unchanged")
@@ -237,7 +239,8 @@ def restore(options: argparse.Namespace) -> int:
         plugin = find(config.state_machine) if _is_configured(options) else None
         machine = plugin.build(config.machine_options) if plugin is not None else None
     machine_id = id_of(plugin) if plugin is not None else ""
-    print(restore_backup(options.file, config, FileSystem(), machine_id, machine, "state_machine" in config.places))
+    files = files_of_server(config.data_dir, config.core_map_file)
+    print(restore_backup(options.file, config, files, machine_id, machine, "state_machine" in config.places))
     return 0
 
 

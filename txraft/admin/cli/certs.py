@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
+from txraft.admin.cli.owners import creating
 from txraft.admin.private_files import read_private, write_private
 from txraft.errors import ConfigError
 from txraft.net.addresses import format_address, parse_address
@@ -86,7 +87,7 @@ def write_certificates(
         _check_kind(os.path.join(directory, name), name in operators)
     if _has_no_authority(directory):
         _check_new([os.path.join(directory, name) for name in (*servers, *clients, *operators)])
-    os.makedirs(directory, exist_ok=True)
+    make_directory(directory)
     authority = _authority(directory)
     made = []
     try:
@@ -97,9 +98,9 @@ def write_certificates(
         ):
             for name in names:
                 made.append(os.path.join(directory, name))
-                os.makedirs(made[-1], exist_ok=True)
+                make_directory(made[-1])
                 _write(made[-1], kind, make(authority, name, days))
-                write_private(os.path.join(made[-1], "ca.pem"), authority.certificate, replace=True, mode=0o644)
+                write_file(os.path.join(made[-1], "ca.pem"), authority.certificate, 0o644)
     except ValueError as error:
         raise ConfigError(f"{os.path.join(directory, 'ca.pem')} and ca.key can't be used: {error}") from None
     return made
@@ -150,8 +151,20 @@ def _authority(directory: str) -> Pair:
 
 
 def _write(directory: str, name: str, pair: Pair) -> None:
-    write_private(os.path.join(directory, f"{name}.key"), pair.key, replace=True)
-    write_private(os.path.join(directory, f"{name}.pem"), pair.certificate, replace=True, mode=0o644)
+    write_file(os.path.join(directory, f"{name}.key"), pair.key, 0o600)
+    write_file(os.path.join(directory, f"{name}.pem"), pair.certificate, 0o644)
+
+
+def write_file(path: str, content: str, mode: int) -> None:
+    """Create or replace a file. Also for root, an old file keeps its owner, and a new one gets its directory's."""
+    with creating(path):
+        write_private(path, content, replace=True, mode=mode)
+
+
+def make_directory(path: str) -> None:
+    """Create a directory and its parents, unless it exists. Also for root, it gets the owner of its parent."""
+    with creating(path):
+        os.makedirs(path, exist_ok=True)
 
 
 @checking_argument()

@@ -6,7 +6,6 @@ import argparse
 import os
 import pathlib
 import shlex
-import shutil
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
@@ -84,11 +83,12 @@ def _write_one(options: argparse.Namespace) -> list[str]:
     path = pathlib.Path(options.dir, DEFAULT_FILE)
     if os.path.lexists(path):
         raise ConfigError(f"{path} exists and stays unchanged; remove it, or choose another --dir")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(
+    certs.make_directory(str(path.parent))
+    certs.write_file(
+        str(path),
         f"{_HEADER}\n# A cluster of one server, which only this machine can reach.\nservers=127.0.0.1\n"
         f"{_common_lines(options)}",
-        "utf-8",
+        0o666,
     )
     return [f"Wrote {path}. Start the server with: twistd -n raftcore --config {shlex.quote(str(path))}"]
 
@@ -108,13 +108,13 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
     made = certs.write_certificates(str(home / "certs"), [format_address(*each) for each in new], operators=operators)
     for server, certificate in zip(new, made, strict=False):
-        shutil.copytree(certificate, directories[server] / "tls", dirs_exist_ok=True)
+        _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
         host = server[0]
         # Several servers on one machine need ports and data directories of their own.
         place = len(list(home.glob(f"{host}/{DEFAULT_FILE}")) + list(home.glob(f"{host}_*/{DEFAULT_FILE}")))
         text = _server_text(options, server, place, () if known else servers)
-        (directories[server] / DEFAULT_FILE).write_text(text, "utf-8")
+        certs.write_file(str(directories[server] / DEFAULT_FILE), text, 0o666)
     first = parse_address(servers[0][0], int(KEYS["http_server_port"].default or 0))
     ids = " ".join(format_address(*server) for server in new)
     return [
@@ -126,6 +126,12 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
         f"Keep {home / 'certs' / 'ca.key'} secret, and away from the servers: with it, anybody can join the cluster.",
     ]
+
+
+def _copy_files(source: pathlib.Path, target: pathlib.Path) -> None:
+    certs.make_directory(str(target))
+    for path in filter(pathlib.Path.is_file, source.iterdir()):
+        certs.write_file(str(target / path.name), path.read_text("utf-8"), path.stat().st_mode & 0o777)
 
 
 def _name_of(server: Address) -> str:

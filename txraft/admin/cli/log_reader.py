@@ -21,13 +21,13 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from txraft.admin.cli.offline import lines, preface, with_data
+from txraft.admin.cli.offline import lines, paths, preface, with_data
+from txraft.admin.cli.owners import files_of_server
 from txraft.config.plugins import command_from_text, find_state_machine
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.machine_id import machine_name
 from txraft.core.membership import NOBODY, Membership
 from txraft.errors import StorageError, TxraftError
-from txraft.storage.files import FileSystem
 from txraft.storage.stopped import StoppedLog, StoppedServer
 from txraft.util.streams import open_closed_streams
 
@@ -155,7 +155,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     is_directory = os.path.isdir(options.file)
     options.data_dir = options.file if is_directory else os.path.dirname(os.path.abspath(options.file))
     options.log_file = "raft.log" if is_directory else os.path.basename(options.file)
-    return with_data(options, FileSystem(), lambda server: Reader(server, _read_line, print).run())
+    files = files_of_server(options.data_dir, paths(options).core_map_file)
+    return with_data(options, files, lambda server: Reader(server, _read_line, print).run())
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import getpass
 import sys
 
 from txraft.admin.cli.mistakes import checking_usage
+from txraft.admin.cli.owners import creating
 from txraft.admin.manhole.passwords import write_password
 from txraft.sessions.passwords import check_password, check_user
 
@@ -25,7 +26,8 @@ def run(options: argparse.Namespace) -> int:
     with checking_usage():
         check_user(options.user)
         password = ask_password(options.user)
-    write_password(options.file, options.user, password)
+    with creating(options.file):
+        write_password(options.file, options.user, password)
     print(f"{options.user} can now log in with this password. It is stored as a hash in {options.file}.")
     return 0
 

@@ -27,6 +27,7 @@ import attrs
 
 from txraft.admin.cli.failing import CannotRecover, failing_entries, wait, without
 from txraft.admin.cli.mistakes import checking_usage
+from txraft.admin.cli.owners import files_of_server
 from txraft.config.disk import make_store
 from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
@@ -94,7 +95,8 @@ def run(options: argparse.Namespace) -> int:
 def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, skips_failing: bool) -> int:
     # The file of an embedded server needn't name its state machine.
     machine = id_of(plugin) if skips_failing or "state_machine" in config.places else ""
-    store = make_store(config, InlineWriter(), InlineWriter(), machine)
+    files = files_of_server(config.data_dir, config.core_map_file)
+    store = make_store(config, InlineWriter(), InlineWriter(), machine, files)
     recovered = store.open(must_exist=True)
     try:
         try:
