@@ -22,6 +22,55 @@ tests:
           - exp_labels: {job: txraft, server: c, severity: warning}
             exp_annotations: {summary: c of txraft is down}
 
+  - name: without the leader's metrics, a follower that has a leader is believed
+    interval: 15s
+    input_series:
+      - {series: 'up{job="txraft", instance="a"}', values: 0x20}
+      - {series: 'txraft_verdict{job="txraft", instance="b", state="unavailable"}', values: 0x20}
+      - {series: 'txraft_role{job="txraft", instance="b", role="leader"}', values: 0x20}
+      - {series: 'txraft_problem{job="txraft", instance="b", code="voters_down", server="c"}', values: 1x20}
+      - {series: 'txraft_verdict{job="txraft", instance="c", state="unavailable"}', values: 1x20}
+      - {series: 'txraft_role{job="txraft", instance="c", role="leader"}', values: 0x20}
+      - {series: 'txraft_problem{job="txraft", instance="c", code="voters_down", server="b"}', values: 1x20}
+      # In another cluster, the leader answers, and knows better.
+      - {series: 'txraft_role{job="txraft-eu", instance="x", role="leader"}', values: 1x20}
+      - {series: 'txraft_problem{job="txraft-eu", instance="y", code="voters_down", server="z"}', values: 1x20}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: TxraftServerDown
+        exp_alerts:
+          - exp_labels: {job: txraft, server: c, severity: warning}
+            exp_annotations: {summary: c of txraft is down}
+
+  - name: a job that loses all its targets is noticed, but not one that replaces a target
+    interval: 1m
+    input_series:
+      - {series: 'up{job="txraft-eu", instance="a"}', values: 1 1 stale}
+      - {series: 'up{job="txraft-eu", instance="b"}', values: 1 0 stale}
+      - {series: 'up{job="txraft-us", instance="c"}', values: 1 1 stale}
+      - {series: 'up{job="txraft-us", instance="d"}', values: _ _ _ 1x60}
+      - {series: 'up{job="other", instance="x"}', values: 1 1 stale}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: TxraftNoTargets}
+      - eval_time: 4m
+        alertname: TxraftNoTargets
+        exp_alerts: &eu
+          - exp_labels: {job: txraft-eu, severity: critical}
+            exp_annotations: {summary: Prometheus knows no server of txraft-eu}
+      - {eval_time: 1h, alertname: TxraftNoTargets, exp_alerts: *eu}
+
+  - name: no targets at all are noticed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="other", instance="x"}', values: 1x5}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TxraftNoTargets}
+      - eval_time: 2m
+        alertname: TxraftNoTargets
+        exp_alerts:
+          - exp_labels: {job: txraft, severity: critical}
+            exp_annotations: {summary: Prometheus knows no server of txraft}
+
   - name: an election is no outage, but a lost majority is
     interval: 15s
     input_series:

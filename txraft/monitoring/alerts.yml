@@ -18,6 +18,17 @@ groups:
         annotations:
           summary: "No server of {{ $labels.job }} answers Prometheus"
 
+      - alert: TxraftNoTargets
+        # Service discovery has dropped the servers, so there is no `up` that could be 0. The first line names a job that
+        # had targets in the last day. The second line holds for as long as no job has any.
+        expr: |
+          max by (job) (last_over_time(up{job=~"txraft.*"}[1d])) unless on (job) up
+          or label_replace(absent(last_over_time(up{job=~"txraft.*"}[1d])), "job", "txraft", "", "")
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus knows no server of {{ $labels.job }}"
+
       - alert: TxraftReplicasDiffer
         expr: max by (job) (txraft_comparison{result="differs"}) == 1
         labels: {severity: critical}
@@ -25,8 +36,15 @@ groups:
           summary: "The servers of {{ $labels.job }} have different states"
 
       - alert: TxraftServerDown
-        # Only the leader is asked, because a server that is cut off blames the others.
-        expr: max by (job, server) (txraft_problem{code=~"voters_down|learner_down"} and on (job, instance) txraft_role{role="leader"} == 1)
+        # A server that is cut off blames the others, so the leader is asked. If Prometheus can't reach the leader, it
+        # asks the followers that still can: they repeat the leader's report.
+        expr: |
+          max by (job, server) (
+            txraft_problem{code=~"voters_down|learner_down"} and on (job, instance) txraft_role{role="leader"} == 1
+            or txraft_problem{code=~"voters_down|learner_down"}
+              unless on (job) txraft_role{role="leader"} == 1
+              unless on (job, instance) txraft_verdict{state="unavailable"} == 1
+          )
         for: 1m
         labels: {severity: warning}
         annotations:
