@@ -1,4 +1,6 @@
 # Build it in the root of a checkout: docker build -f examples/deploy/Dockerfile -t txraft .
+# Run it with --stop-timeout 30. By default, Docker allows only 10 s for a clean stop.
+# A Python for which lupa has no wheel also needs a C compiler.
 FROM python:3.11-slim
 
 COPY LICENSE README.md pyproject.toml setup.cfg /src/
@@ -16,5 +18,5 @@ VOLUME /data
 ENV TXRAFT_DATA_DIR=/data/raft
 ENV TXRAFT_METRICS_PORT=29923
 EXPOSE 8877 29921 29922 29923 29998
-HEALTHCHECK CMD ["python", "-c", "import urllib.request as http; http.urlopen('http://127.0.0.1:29923/readyz')"]
+HEALTHCHECK CMD ["python", "-m", "txraft.server.health_check"]
 CMD ["twistd", "-n", "--pidfile=", "raftcore"]

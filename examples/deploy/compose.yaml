@@ -10,6 +10,7 @@ x-server: &server
   image: txraft
   pull_policy: never
   restart: unless-stopped
+  # The time for a clean stop. Raise it for a large state.
   stop_grace_period: 30s
   environment:
     TXRAFT_CONFIG: /etc/txraft/raft.conf

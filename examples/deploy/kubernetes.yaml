@@ -2,6 +2,10 @@
 #
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec txraft-0 -- raftctl health
+#
+# The certificate has the name of the namespace. For another one than `default`, such as `shop`:
+#
+#   sed 's/\.default\b/.shop/g' kubernetes.yaml | kubectl apply -n shop -f -
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -11,13 +15,23 @@ spec:
   serviceName: txraft
   # No pod is ready before all three have started. By default, Kubernetes would wait for the first one for ever.
   podManagementPolicy: Parallel
+  # A rollout replaces one pod at a time. It stops at a pod that doesn't pass its readiness probe.
+  updateStrategy: {type: RollingUpdate}
+  minReadySeconds: 10
   selector:
     matchLabels: {app: txraft}
   template:
     metadata:
       labels: {app: txraft}
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      # The time for a clean stop. Raise it for a large state.
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -28,21 +42,39 @@ spec:
         - name: txraft
           image: txraft
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           env:
+            # What the cluster replicates: kv, coordinator, or a class in your image, such as "bank:Bank".
+            - {name: TXRAFT_STATE_MACHINE, value: kv}
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - {name: TXRAFT_INTERFACE, value: "$(POD_NAME).txraft"}
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # Servers know each other by short names. Redirects have the full name, which works in every namespace.
+            - {name: TXRAFT_SERVER_ID, value: "$(POD_NAME).txraft"}
+            - {name: TXRAFT_INTERFACE, value: "$(POD_NAME).txraft.$(POD_NAMESPACE).svc"}
             # The first members. Leave this as it is when you scale: a fourth pod waits for `raftctl add`.
             - {name: TXRAFT_SERVERS, value: "txraft-0.txraft,txraft-1.txraft,txraft-2.txraft"}
             - {name: TXRAFT_TLS_DIR, value: /etc/txraft/tls}
             - {name: TXRAFT_RPC_BIND_IP, value: 0.0.0.0}
             - {name: TXRAFT_HTTP_BIND_IP, value: 0.0.0.0}
-            - {name: TXRAFT_HTTP_HOST_NAMES, value: txraft-client}
+            - name: TXRAFT_HTTP_HOST_NAMES
+              value: >-
+                txraft-client
+                txraft-client.$(POD_NAMESPACE)
+                txraft-client.$(POD_NAMESPACE).svc
+                txraft-client.$(POD_NAMESPACE).svc.cluster.local
+                $(POD_NAME).txraft.$(POD_NAMESPACE).svc.cluster.local
+            # Other state machines than kv ignore these two.
             - {name: TXRAFT_KV_INTERFACE, value: 0.0.0.0}
-            - {name: TXRAFT_KV_ADDRESS, value: "$(POD_NAME).txraft:8877"}
+            - {name: TXRAFT_KV_ADDRESS, value: "$(POD_NAME).txraft.$(POD_NAMESPACE).svc:8877"}
           ports:
             - {name: kv, containerPort: 8877}
+            - {name: client, containerPort: 29921}
             - {name: rpc, containerPort: 29922}
             - {name: metrics, containerPort: 29923}
             - {name: admin, containerPort: 29998}
@@ -86,6 +118,7 @@ spec:
     - {name: metrics, port: 29923}
 ---
 # For clients and operators. It leads only to servers that are ready.
+# Clients of the key-value store use port 8877, and those of any other state machine 29921.
 apiVersion: v1
 kind: Service
 metadata:
@@ -94,6 +127,7 @@ spec:
   selector: {app: txraft}
   ports:
     - {name: kv, port: 8877}
+    - {name: client, port: 29921}
     - {name: admin, port: 29998}
 ---
 apiVersion: policy/v1
@@ -121,7 +155,18 @@ spec:
     - txraft://txraft-2.txraft:29922
     - txraft://txraft-3.txraft:29922
     - txraft://txraft-4.txraft:29922
-  dnsNames: [txraft-client, txraft-0.txraft, txraft-1.txraft, txraft-2.txraft, txraft-3.txraft, txraft-4.txraft]
+  dnsNames:
+    - txraft-client
+    - txraft-client.default
+    - txraft-client.default.svc
+    - txraft-client.default.svc.cluster.local
+    - txraft-0.txraft
+    - txraft-1.txraft
+    - txraft-2.txraft
+    - txraft-3.txraft
+    - txraft-4.txraft
+    - "*.txraft.default.svc"
+    - "*.txraft.default.svc.cluster.local"
   commonName: txraft-client
 ---
 # The cluster's own authority. Anybody who gets a certificate from this issuer can connect.

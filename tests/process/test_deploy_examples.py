@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.support.containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, Container, Engine, why_not_possible
-from tests.support.processes import DEADLINE_S, ask, free_ports, run, started, terminate, wait_until
+from tests.support.processes import DEADLINE_S, ROOT, ask, free_ports, run, started, terminate, wait_until
 from txraft.net.certificates import make_authority
 
 pytestmark = pytest.mark.process
@@ -60,6 +60,32 @@ def test_pods_start_and_find_each_other_before_they_are_ready():
     )
 
 
+def test_the_pods_meet_the_pod_security_level_restricted():
+    spec = STATEFUL_SET["template"]["spec"]
+    context = spec["securityContext"] | POD["securityContext"]
+    assert context["runAsNonRoot"] is True and context["runAsUser"] != 0
+    assert context["allowPrivilegeEscalation"] is False
+    assert context["capabilities"] == {"drop": ["ALL"]}
+    assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert all(volume.keys() == {"name", "secret"} for volume in spec["volumes"])
+
+
+def test_a_rollout_waits_until_each_server_is_ready():
+    assert STATEFUL_SET["updateStrategy"] == {"type": "RollingUpdate"}
+    assert POD["readinessProbe"]["httpGet"]["path"] == "/readyz"
+    assert STATEFUL_SET["minReadySeconds"] > POD["readinessProbe"]["periodSeconds"] * 3, (
+        "three failures make it unready"
+    )
+
+
+def test_each_platform_allows_30_seconds_for_a_stop():
+    assert STATEFUL_SET["template"]["spec"]["terminationGracePeriodSeconds"] >= 30
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    assert all(int(services[name]["stop_grace_period"].removesuffix("s")) >= 30 for name in ("n1", "n2", "n3"))
+    assert int(line_of("txraft.service", "TimeoutStopSec", "").removesuffix("s")) >= 30
+    assert line_of("txraft.service", "KillMode", "") == "mixed", "or the child that writes a snapshot gets SIGTERM"
+
+
 def issue(secret, authority, version):
     """Do what cert-manager does with the Certificate, and the kubelet with its secret."""
     wanted, pem = OBJECTS["Certificate", "txraft-tls"], serialization.Encoding.PEM
@@ -90,16 +116,25 @@ def issue(secret, authority, version):
     os.replace(secret / "..new", secret / "..data")
 
 
-def pod(directory, number):
+def pod(directory, number, machine="kv"):
     name = f"txraft-{number}"
+    fields = {"metadata.name": name, "metadata.namespace": "default"}
     # Kubernetes adds variables like these for each service.
     env = {"TXRAFT_CLIENT_SERVICE_HOST": "10.96.0.9", "TXRAFT_CLIENT_PORT": "tcp://10.96.0.9:8877"}
     for variable in POD["env"]:
-        value = variable.get("value") or {"metadata.name": name}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
         env[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], value)
+    assert env["TXRAFT_STATE_MACHINE"] == "kv"
+    env |= {"TXRAFT_STATE_MACHINE": machine, "PYTHONPATH": f"{ROOT}:{ROOT / 'examples' / 'bank'}"}
     volumes = {"data": directory / f"data-{name}", "tls": directory / "secret"}
     mounts = {each["mountPath"]: (volumes[each["name"]], each.get("readOnly", False)) for each in POD["volumeMounts"]}
     return Container(name, env, mounts)
+
+
+def publish(engine, name, container):
+    """Give a container a short name, which works in its own namespace, and the full ones."""
+    for suffix in ("", ".default.svc", ".default.svc.cluster.local"):
+        engine.publish(name + suffix, container.name)
 
 
 def passes(engine, container, probe):
@@ -128,9 +163,9 @@ def test_a_stateful_set_survives_restarts_and_a_lost_volume_and_grows(engine, tm
         engine.start(each)
     for each in pods:
         engine.wait_for_line(each, "trying again")
-        engine.publish(f"{each.name}.txraft", each.name)
-    engine.publish("txraft-client", pods[1].name)
-    engine.publish(f"{fourth.name}.txraft", fourth.name)
+        publish(engine, f"{each.name}.txraft", each)
+    publish(engine, "txraft-client", pods[1])
+    publish(engine, f"{fourth.name}.txraft", fourth)
     wait_until_ready(engine, *pods)
     assert redis("txraft-client", "SET", "fruit", "apple") == "True"
 
@@ -157,6 +192,79 @@ def test_a_stateful_set_survives_restarts_and_a_lost_volume_and_grows(engine, tm
     engine.output(pods[1], "raftctl", "add", "txraft-0.txraft", "txraft-3.txraft")
     wait_until_ready(engine, *pods, fourth)
     assert [redis(f"{each.name}.txraft", "GET", "fruit") for each in (lost, fourth)] == ["b'apple'"] * 2
+
+
+TYPED_CLIENT = """
+import sys
+from bank import Bank
+from txraft.client import connect
+print(connect(Bank, sys.argv[1], tls_dir=sys.argv[2]).deposit("ann", 20))
+"""
+
+
+@pytest.mark.parametrize(
+    "machine", ["bank:Bank", *(pytest.param(each, marks=pytest.mark.long) for each in ("kv", "coordinator"))]
+)
+def test_each_state_machine_serves_clients_in_another_namespace(engine, tmp_path, machine):
+    issue(tmp_path / "secret", make_authority(), 1)
+    pods = [pod(tmp_path, number, machine) for number in range(STATEFUL_SET["replicas"])]
+    for each in pods:
+        publish(engine, f"{each.name}.txraft", each)
+    for each in pods:
+        engine.start(each)
+    wait_until_ready(engine, *pods)
+    assert "ignored" not in engine.log(pods[0])
+
+    # Here, only the full names are known.
+    tls_dir = pods[0].env["TXRAFT_TLS_DIR"]
+    hosts = tmp_path / "hosts"
+    mounts = {tls_dir: pods[0].mounts[tls_dir], "/data": (hosts, True)}
+    client = Container("client", {"PYTHONPATH": pods[0].env["PYTHONPATH"], "TXRAFT_DATA_DIR": "unused"}, mounts)
+    hosts.mkdir()
+    names = {f"{each.name}.txraft.default.svc": each for each in pods} | {"txraft-client.default.svc": pods[0]}
+    (hosts / "hosts").write_text("".join(f"{engine.address(each.name)} {name}\n" for name, each in names.items()))
+
+    def output(*command):
+        return engine.output(client, "sh", "-ec", 'mount --bind /data/hosts /etc/hosts; exec "$@"', "sh", *command)
+
+    service = "txraft-client.default.svc"
+    ports = {each["name"]: each["port"] for each in OBJECTS["Service", "txraft-client"]["ports"]}
+    operator = "--server", f"{service}:{ports['admin']}", "--tls-dir", tls_dir
+    for each in pods[1:]:
+        output("raftctl", "transfer", f"{each.name}.txraft", *operator)
+    members = json.loads(output("raftctl", "status", "--json", *operator))["members"]
+    assert [each["server_id"] for each in members] == [f"{each.name}.txraft:29922" for each in pods], "as in 0.3"
+    port = ports["kv" if machine == "kv" else "client"]
+    assert [each["client_address"] for each in members] == [f"{name}:{port}" for name in [*names][:3]]
+    if machine == "kv":
+        for name in (service, f"{pods[2].name}.txraft.default.svc"):
+            assert output("python", "-c", REDIS, name, tls_dir, "ca.crt tls.crt tls.key", "SET", "a", "b") == "True\n"
+    elif machine == "coordinator":
+        assert output("raftctl", "lock", *operator, "nightly", "--", "echo", "held") == "held\n"
+    else:
+        assert output("python", "-c", TYPED_CLIENT, f"{service}:{port}", tls_dir) == "20\n"
+
+
+# -- the image
+
+
+def test_the_health_check_finds_a_server_that_listens_on_one_address(engine, tmp_path):
+    server = Container("n1", {"http_proxy": "http://127.0.0.1:1"}, {"/data": (tmp_path / "data", False)})
+    address = engine.address(server.name)
+    engine.output(server, "raftctl", "init", "--dir", "/data", address)
+    server.command = [*server.command, "--config", f"/data/{address}/raft.conf"]
+    checked = engine.run(server, *HEALTH_CHECK)
+    assert (checked.returncode, checked.stderr) == (1, "nothing listens on port 29923\n")
+    engine.start(server)
+    engine.wait_for_line(server, f"{address}:29923 for probes")
+    wait_until(lambda: engine.run(server, *HEALTH_CHECK).returncode == 0, "the server is healthy")
+
+    passive = Container("n2", {"TXRAFT_METRICS_PORT": "9100"}, {"/data": (tmp_path / "other", False)})
+    passive.command = [*passive.command, "--set", "servers="]
+    engine.start(passive)
+    engine.wait_for_line(passive, "listening on")
+    checked = engine.run(passive, *HEALTH_CHECK)
+    assert checked.returncode == 1 and "belongs to no cluster" in checked.stderr
 
 
 # -- Compose
