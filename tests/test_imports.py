@@ -19,6 +19,7 @@ RULES = {
     "_proto": "",
     "util": "",
     "errors": "",
+    "fingerprint": "",
     "core": "",
     "compat": "core seams",
     "reference": "config.reference",
@@ -37,7 +38,8 @@ RULES = {
     "frontend": "config.values core.levels errors interfaces net.addresses net.tcp node sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
     "typed.machine typed.narrowing typed.parts",
-    "typed": "core.levels errors interfaces",
+    "typed": "core.levels errors fingerprint interfaces",
+    "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "client.wire errors frontend sessions.table typed.versions",
     "parts": "Machine before_sending command helper on_leader query client.Remote errors",

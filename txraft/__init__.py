@@ -8,7 +8,9 @@ from txraft.compat.moved import Finder
 
 if TYPE_CHECKING:
     from txraft.server.embedding import AsyncServer, RaftService, serve
+    from txraft.typed.backups import load_backup
     from txraft.typed.machine import Machine, before_sending, command, helper, on_leader, query
+    from txraft.typed.migration import migration
 
 __version__ = "0.4.0"
 __all__ = [
@@ -19,6 +21,8 @@ __all__ = [
     "before_sending",
     "command",
     "helper",
+    "load_backup",
+    "migration",
     "on_leader",
     "query",
     "serve",
@@ -31,6 +35,8 @@ _MODULES = {
     "before_sending": "txraft.typed.machine",
     "command": "txraft.typed.machine",
     "helper": "txraft.typed.machine",
+    "load_backup": "txraft.typed.backups",
+    "migration": "txraft.typed.migration",
     "on_leader": "txraft.typed.machine",
     "query": "txraft.typed.machine",
     "serve": "txraft.server.embedding",

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet import defer
 from twisted.logger import capturedLogs
 
-from tests.typed.test_machine import ask, call, founded
+from tests.support.typed_log import Log
 from txraft import Machine, command, on_leader, query
 from txraft.errors import CommandFailed
 
@@ -50,21 +50,21 @@ class Raiser(Machine):
 
 @pytest.mark.parametrize("kind", HARMLESS)
 def test_the_caller_gets_an_error_that_is_no_cancellation(kind):
-    replica = founded(Raiser)
+    log = Log(Raiser)
     with pytest.raises(CommandFailed, match=f"{kind.__name__}: why"):
-        call(replica, 2, Raiser.fail, KINDS.index(kind))
+        log.call(Raiser.fail, KINDS.index(kind))
     with pytest.raises(CommandFailed, match=f"{kind.__name__}: why"):
-        ask(replica, Raiser.look)
+        log.ask(Raiser.look)
     with capturedLogs() as events:
-        replica.advance(3, 1000, 1000)
-        assert replica.next_command(1000) is None
+        log.replica.advance(3, 1000, 1000)
+        assert log.replica.next_command(1000) is None
     assert [event["method"] for event in events] == ["Raiser.wake", "Raiser.find_work"]
 
 
 @pytest.mark.parametrize("kind", KINDS[len(HARMLESS) :])
 def test_what_depends_on_the_server_stops_it(kind):
-    replica = founded(Raiser)
+    log = Log(Raiser)
     with pytest.raises(kind):
-        call(replica, 2, Raiser.fail, KINDS.index(kind))
+        log.call(Raiser.fail, KINDS.index(kind))
     with pytest.raises(kind):
-        replica.advance(3, 1000, 1000)
+        log.replica.advance(3, 1000, 1000)

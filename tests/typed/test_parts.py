@@ -486,7 +486,7 @@ def test_a_part_changes_at_one_entry_without_a_new_version_of_its_owner() -> Non
     new = TypedStateMachine(after)
     old = started(before, new)
     assert [id_of(TypedPlugin(each)) for each in (before, after)] == ["owner/1,locks=1", "owner/1,locks=2"]
-    assert old.digest_method != new.digest_method
+    assert old.digest_method == new.digest_method
     calls = [encode_call(after.locks.take, ("a", 1), {}), encode_call(after.locks.clear, (), {})]
     assert old.apply(5, calls, 0) == new.apply(5, calls, 0)
     assert old.snapshot() == new.snapshot()

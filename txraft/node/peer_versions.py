@@ -25,12 +25,16 @@ class Upgrades:
 
     :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
         doesn't hold while a new voter catches up.
+    :ivar switching: the machine's `txraft.node.migrations.Switching`; None if it has none.
     """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
         self._server = server
         self._machine: Any = IVersionedMachine(machine, None)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
+        self.switching: Any = getattr(self._machine, "switching", None) if self._is_leveled else None
+        self._migrating: tuple[Leader | None, int] = None, 0
+        """The leadership that has appended the last entry of a migration, and that entry."""
         self._transport = server.transport
         self.is_settled = False
         self._required = self._found = Level.V0_1
@@ -112,6 +116,30 @@ class Upgrades:
         if with_version:
             self._version_proposer = leader
 
+    @property
+    def holds_commands(self) -> bool:
+        """Whether this server, if it leads, must append no command: a migration has begun, and hasn't ended here."""
+        if self.switching is None:
+            return False
+        return bool(self.switching.pending_index) or (self._migrating[0] is not None and self._awaits_own_entry())
+
+    def _awaits_own_entry(self) -> bool:
+        leader, index = self._migrating
+        if leader is None or leader.raft.role is not leader or leader.raft.applied_index >= index:
+            self._migrating = None, 0
+        return self._migrating[0] is not None
+
+    def may_migrate(self, leader: Leader) -> bool:
+        """Return whether the leader may append an entry of a migration. Its state must show all earlier ones."""
+        raft = leader.raft
+        is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
+        return is_current and leader.reconfiguration.transfer_to is None
+
+    def append_migration(self, leader: Leader, entry: bytes) -> None:
+        """Append an entry that begins or ends a migration."""
+        leader.append_unreserved(EntryKind.COMMAND, entry)
+        self._migrating = leader, leader.raft.log.last_index
+
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft
         if leader is not self._leader:
@@ -123,7 +151,8 @@ class Upgrades:
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
-        needed = _versions_in(self._server.identity.machine) if self._version_proposer is leader else self._in_force()
+        is_changing = self._version_proposer is leader or self.holds_commands
+        needed = _versions_in(self._server.identity.machine) if is_changing else self._in_force()
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {
             server_id: why
@@ -168,6 +197,9 @@ def _versions_in(machine: str) -> dict[str, int]:
 
 def _why_too_old(found: dict[str, int], needed: dict[str, int]) -> str:
     """Return why a server with these versions can't follow the cluster. Empty if it can."""
+    if found[""] > needed[""] > 0:
+        # A later version may have a migration that removes parts.
+        return ""
     for name, version in sorted(needed.items()):
         if found.get(name, 0) < version:
             what = f"the part {name}" if name else "the state machine"

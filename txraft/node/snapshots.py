@@ -124,7 +124,7 @@ class SnapshotKeeper:
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
         self._due_for: int | None = None
-        self._due_at_bytes = 0
+        self._due_at_bytes = self._log_bytes = 0
         self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
@@ -238,7 +238,7 @@ class SnapshotKeeper:
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
         """Called even if nothing was applied: a failed attempt becomes due again after some time."""
-        log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
+        log_bytes = self._log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
         # Somebody has deleted the newest snapshot, or the disk has damaged it. The older one doesn't reach to our log.
         is_missing = newest_index < raft.log.base_index
         if raft.is_restored and self.taker.is_due(log_bytes, is_missing):
@@ -248,6 +248,18 @@ class SnapshotKeeper:
     def _take_in_time(self) -> None:
         # The log and the status say why an attempt failed.
         self.take().addErrback(lambda _: None)
+
+    def take_unless_kept(self, index: int) -> None:
+        """Begin a snapshot, unless a kept one includes this entry. After a failure, this pauses like any other."""
+        kept = self._store.kept()
+        if not (kept and kept[0].meta.last_index >= index) and self.taker.is_due(self._log_bytes, is_missing=True):
+            self._take_in_time()
+
+    def keep_nothing_before(self, index: int) -> None:
+        """Drop the entries up to `index` as soon as a snapshot includes them, whatever `log_keep_entries` says."""
+        assert self._server.raft is not None
+        self._server.raft.unkept_index, self._compacted = index, ()  # type: ignore[attr-defined,unused-ignore]
+        self._wake()
 
     def restore_files(self) -> Deferred[None]:
         """Write files again that somebody has deleted. If entries are lost with them, take a snapshot. Never fails."""

@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import copy
 import heapq
-from dataclasses import dataclass
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from txraft import Machine, command, helper, query
 from txraft.errors import QueueFull
@@ -36,6 +38,7 @@ from txraft.parts.arguments import (
 from txraft.parts.working import Worker
 
 T = TypeVar("T")
+Old = TypeVar("Old")
 
 ATTEMPTS = 10
 BACKOFF = timedelta(seconds=1)
@@ -249,6 +252,21 @@ class Jobs(Machine, Generic[T]):
             require_number("max_failed", max_failed, 0, MAX_FAILED)
             self.max_failed = max_failed
         self.max_jobs = max_jobs
+
+    def migrate_from(self, old: Jobs[Old], convert: Callable[[Old], T]) -> None:
+        """
+        In a `@migration`, take over the jobs of an old part, with payloads of another type.
+
+            self.mails.migrate_from(old.mails, lambda address: Mail(address, subject=""))
+
+        Waiting, running and failed jobs keep their ids, due times and leases. The limits are taken over, too.
+
+        :param convert: returns the new payload for an old one.
+        """
+        for name in inspect.get_annotations(Jobs):
+            setattr(self, name, getattr(old, name))
+        jobs: dict[int, _Job[Any]] = old._jobs
+        self._jobs = {job_id: replace(job, payload=convert(job.payload)) for job_id, job in jobs.items()}
 
     # -- workers
 

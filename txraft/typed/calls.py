@@ -26,7 +26,7 @@ import sys
 import traceback
 import typing
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import MethodType
 from typing import Any
 
@@ -145,7 +145,10 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     except RecursionError:
         raise TypeError(f"{_name(method)}: {_DEEP_RESULT}") from None
     except ValueError as error:
-        raise TypeError(f"{_name(method)} returned a value of another type than annotated: {error}") from None
+        raise TypeError(
+            f"{_name(method)} returned a value of another type than annotated: {error}. "
+            "If the servers have another version of the class, use theirs"
+        ) from None
 
 
 def encode_result(about: Signature, result: object, is_current: bool = True) -> bytes:
@@ -170,14 +173,16 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     return b"=" + data
 
 
-def encode_error(error: BaseException, is_current: bool = True) -> bytes:
+def encode_error(error: BaseException, is_current: bool = True, modules: Mapping[str, str] = {}) -> bytes:
     """
     Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
 
     :param is_current: see `encode_result`.
+    :param modules: the names by which clients know modules, such as `bank` for `bank_v1`.
     """
     kind = type(error)
-    name = kind.__name__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+    module = modules.get(kind.__module__, kind.__module__)
+    name = kind.__name__ if module == "builtins" else f"{module}.{kind.__qualname__}"
     try:
         arguments = error.args if all(type(each) in PLAIN for each in error.args) else (str(error),)
         attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}

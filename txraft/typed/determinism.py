@@ -1,4 +1,4 @@
-"""Finds commands that would do different things on different servers, in their source or after a change of it."""
+"""Finds commands that would do different things on different servers, by their source."""
 
 from __future__ import annotations
 
@@ -6,12 +6,9 @@ import ast
 import builtins
 import dataclasses
 import datetime
-import functools
-import hashlib
 import inspect
 import os.path
 import re
-import textwrap
 import types
 import typing
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,7 +16,7 @@ from typing import Any
 
 from txraft.errors import ConfigError
 from txraft.typed.calls import is_command
-from txraft.typed.machine import OWN_PARTS, Machine, attributes_of, lost_timers, untyped_parts, why_untyped
+from txraft.typed.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.parts import layout_of
 
 ADVICE = {
@@ -180,34 +177,6 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
                 yield from _outside_world([factory])
 
 
-@functools.cache
-def code_of(machine: Any) -> str:
-    """
-    Return a digest of the code of a class's commands; empty if there is no source.
-
-    It covers the methods that may change the state, and the functions and constants of the module that they use.
-    Comments and docstrings don't count.
-    """
-    parts: dict[str, str] = {}
-    # A release may tidy the code of its own parts. That is no reason to warn the user.
-    functions = [each for each in _changing(machine) if not str(each.__module__).startswith(OWN_PARTS)]
-    while functions:
-        function = functions.pop()
-        if function.__qualname__ in parts:
-            continue
-        try:
-            parts[function.__qualname__] = _normal(function)
-        except (OSError, TypeError, ValueError):
-            return ""
-        for name in _global_names(function.__code__):
-            value = function.__globals__.get(name)
-            if isinstance(value, types.FunctionType) and value.__module__ == function.__module__:
-                functions.append(value)
-            elif isinstance(value, CONSTANTS):
-                parts[name] = repr(value)
-    return hashlib.blake2b(repr(sorted(parts.items())).encode(), digest_size=8).hexdigest()
-
-
 def _changing(machine: type[Machine]) -> list[types.FunctionType]:
     """Return the methods of the user's class that may change the state."""
     return [
@@ -221,26 +190,6 @@ def _changing(machine: type[Machine]) -> list[types.FunctionType]:
 
 def _methods(machine: type[Machine]) -> list[types.FunctionType]:
     return [function for _, function in inspect.getmembers(machine, inspect.isfunction)]
-
-
-def _normal(function: types.FunctionType) -> str:
-    """Return a function's source without comments and docstring, in a form that all versions of Python agree on."""
-    [tree] = ast.parse(textwrap.dedent(inspect.getsource(function))).body
-    if isinstance(tree, ast.FunctionDef) and ast.get_docstring(tree, clean=False) is not None:
-        tree.body = tree.body[1:] or [ast.Pass()]
-    return repr(_plain(tree))
-
-
-def _plain(part: object) -> object:
-    """Return a part of a syntax tree as lists. Versions of Python differ in `ast.unparse`, and in empty parts."""
-    if isinstance(part, list):
-        return [_plain(each) for each in part]
-    if not isinstance(part, ast.AST):
-        return part
-    fields = sorted(ast.iter_fields(part))
-    if isinstance(part, ast.JoinedStr):
-        fields = [("values", [each for each in part.values if getattr(each, "value", None) != ""])]
-    return [type(part).__name__, *((name, _plain(value)) for name, value in fields if value not in (None, []))]
 
 
 def _global_names(code: types.CodeType) -> set[str]:

@@ -26,6 +26,7 @@ pieces fill these, in the order in which they appeared, with some thousand items
 
 from __future__ import annotations
 
+import copy
 import datetime as dt
 import functools
 import re
@@ -44,6 +45,7 @@ import msgspec
 from msgspec import inspect
 
 from txraft.typed.encoding import StateCodec, exact, parts_of, sorted_items
+from txraft.typed.parts import layout_of
 from txraft.typed.records import (
     ENUM,
     RECORD,
@@ -56,6 +58,7 @@ from txraft.typed.records import (
     family_of,
     record_of,
 )
+from txraft.typed.versions import types_in
 
 CHUNK_BYTES = 1 << 20
 """The largest chunk. Most are near `PIECE_BYTES`."""
@@ -81,7 +84,11 @@ Column = tuple[list[Any], Sequence[list[Any]]]
 """What is written for some values, and the values of the columns that follow."""
 
 
-class NotStorable(ValueError):
+class Unwritable(ValueError):
+    """A value can't be written. The message goes on from "the attribute has"."""
+
+
+class NotStorable(Unwritable):
     """A value can't be in a snapshot. The message shows it, and says what to do."""
 
     def __init__(self, value: object, advice: str = "assign a number, a text, a container or a dataclass") -> None:
@@ -190,6 +197,12 @@ class Image:
             }
         self.labels = {attribute: labels(kind) for attribute, kind in self.types.items()}
 
+    def with_names(self, classes: Mapping[str, Any], labels: Mapping[str, list[str]]) -> Image:
+        """Return an image that writes other names of classes, and other `labels`. Both are by attribute."""
+        other = copy.copy(self)
+        other.classes, other.labels = dict(classes), dict(labels)
+        return other
+
     def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
         """
         Yield these attributes in chunks. They must not change meanwhile.
@@ -212,8 +225,18 @@ class Image:
         for name, value in state.items():
             try:
                 yield from writer.pieces(value, self.classes[name])
-            except NotStorable as error:
+            except Unwritable as error:
                 raise ValueError(f"{self.name}.{name} has {error}") from None
+
+
+@functools.cache
+def image_of(machine: Any) -> Image:
+    """Return the image of a class with all its parts."""
+    root, *parts = [
+        (part.machine, {part.full(name): kind for name, kind in part.attributes.items()}, types_in(part))
+        for part in layout_of(machine).parts.values()
+    ]
+    return Image(*root, parts)
 
 
 # -- writing

@@ -32,6 +32,8 @@ OF_ENTRY = ("now", "elapsed", "random")
 """The attributes that depend on the entry. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+TAKES_PARTS = "txraft takes parts"
+"""During a migration, where `vars` of the new machine has the function that lets `self.outbox = old.mails` work."""
 OWN_PARTS = "txraft.parts."
 """How the names of the modules with txraft's own parts begin."""
 
@@ -263,6 +265,9 @@ class PartName:
         return f"{self.txraft_owner.__name__}.{self.txraft_path}"
 
     def __set__(self, machine: Machine, value: object) -> None:
+        if TAKES_PARTS in vars(machine):
+            vars(machine)[TAKES_PARTS](self.txraft_path, value)
+            return
         raise AttributeError(
             f"{self} is a part, and can't be replaced; change it with its commands. "
             "To give it settings, write a value in the class"

@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import inspect
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import attrs
@@ -109,6 +109,22 @@ def _layout_of(machine: Any) -> Layout:
 def parts_in(machine: Machine) -> dict[str, Machine]:
     """Return an object of a machine and all its parts, by path."""
     return {path: _at(machine, path) for path, _ in _kinds(type(machine), "", ())}
+
+
+def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
+    """Return the attributes of a machine and all its parts, by their names with the path. `kind` is its class."""
+    return {
+        part.full(name): vars(_at(machine, path))[name]
+        for path, part in layout_of(kind).parts.items()
+        for name in part.attributes
+    }
+
+
+def set_state(machine: Machine, state: Mapping[str, object]) -> None:
+    """Replace attributes of a machine and its parts. Their names have the path."""
+    for key, value in state.items():
+        path, _, name = key.rpartition(".")
+        vars(_at(machine, path))[name] = value
 
 
 def _at(machine: Machine, path: str) -> Machine:

@@ -17,6 +17,7 @@ from txraft.typed.determinism import doubts
 from txraft.typed.generics import class_of
 from txraft.typed.invented import invent_call
 from txraft.typed.machine import Machine
+from txraft.typed.migration import changed_results
 from txraft.typed.parts import layout_of
 from txraft.typed.port import listen
 from txraft.typed.records import classes_in
@@ -58,7 +59,7 @@ class TypedPlugin(Plugin):
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the class."""
         try:
-            return doubts(self.machine, classes_in(types_of(self.machine)))
+            return [*doubts(self.machine, classes_in(types_of(self.machine))), *changed_results(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.
             return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]

@@ -71,6 +71,10 @@ class Classes:
             return ""
         return f"{kind.__name__}#{found.index(kind)}".removesuffix("#0")
 
+    def declares(self, kind: type) -> bool:
+        """Return whether an annotation of the machine or of one of its parts names this class."""
+        return kind in self._declared or any(other.declares(kind) for other in self._others)
+
     def find(self, family: str, name: str) -> type | None:
         """Return the class of this name, or None."""
         name, _, number = name.partition("#")
@@ -173,6 +177,10 @@ class Record:
         else:
             # This saves memory: Python makes `__dict__` only when it is asked for.
             deque(map(object.__setattr__, records, repeat(name), values), 0)
+
+    def has_default(self, name: str) -> bool:
+        """Return whether a field has a default."""
+        return name in self._defaults
 
     def set_default(self, records: Sequence[object], name: str) -> None:
         """Give each object the default of a field, if it has one."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from random import Random
 from typing import Any, Union, cast
@@ -14,8 +13,9 @@ from msgspec.structs import astuple
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import Level
 from txraft.errors import WrongVersion
+from txraft.fingerprint import code_of
 from txraft.interfaces import (
     IComparedMachine,
     ILeveledMachine,
@@ -42,12 +42,16 @@ from txraft.typed.calls import (
     signature_of,
     unwrap,
 )
-from txraft.typed.digest import METHOD, digest_of
+from txraft.typed.carrying import copy_as
+from txraft.typed.digest import METHOD, Fields, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
-from txraft.typed.image import CHUNK_BYTES, Image, Reader, shown
+from txraft.typed.generics import class_of
+from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
 from txraft.typed.machine import OF_ENTRY, Machine, lost_timers, make
+from txraft.typed.migration import lineage_of
 from txraft.typed.narrowing import METHODS
-from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in
+from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
+from txraft.typed.switching import SWITCH, Switches, Switching, require_log_fit
 from txraft.typed.timers import NEVER, Dues, dues_of, earliest, waking_order
 from txraft.typed.versions import (
     FROM_LEADER,
@@ -57,9 +61,6 @@ from txraft.typed.versions import (
     Schema,
     Upgrade,
     follow,
-    require_all_compatible,
-    schema_of,
-    types_in,
     upgrades,
 )
 
@@ -76,7 +77,17 @@ class _NoCall(msgspec.Struct, array_like=True, tag=""):
     """Stands for the calls of a machine that has none."""
 
 
-_heads = Codec(tuple[int, int, int, InForce | None])
+class _Head(msgspec.Struct, frozen=True, array_like=True):
+    """The first chunk of a snapshot. `switches` is left out before the first migration, since 0.3 would refuse it."""
+
+    index: int
+    time_ms: int
+    elapsed_ms: int
+    in_force: InForce | None
+    switches: Switches = Switches()
+
+
+_heads = Codec(_Head)
 
 
 @implementer(IStateMachine, IComparedMachine, ITimeOfDayMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
@@ -87,11 +98,14 @@ class TypedStateMachine:
 
     The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
 
-    :ivar machine: the user's machine.
+    :ivar machine: the user's machine. Until a migration has switched it, that is an object of an old class.
+    :ivar running_class: its class.
+    :ivar code: the code of that class; see `txraft.fingerprint`.
     :ivar parts: that machine, and its parts that are in force, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
-    :ivar upgrade: see `IVersionedMachine`.
+    :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
+    :ivar switching: the migrations to later classes.
     """
 
     _log = Logger()
@@ -100,24 +114,35 @@ class TypedStateMachine:
 
     def __init__(self, machine: type[Machine]) -> None:
         """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
-        self.machine = make(machine)
+        made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
-        self._failing: set[object] = set()
-        self._class = machine
         self._name = machine.__name__
-        self._layout = layout_of(machine)
-        if not self._layout.methods:
+        if not layout_of(machine).methods:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
-        self._own = {path: schema_of(machine, path) for path in self._layout.parts}
-        self._objects = parts_in(self.machine)
-        self._image = _image_of(cast(Any, machine))
+        self._lineage = lineage_of(machine)
+        for each in self._lineage.migrations:
+            # Now, since a deployment may replace the files.
+            code_of(each.old)
+        self.switching = Switching(self, self._lineage)
+        self._use(machine, made)
+        self._follow(None)
+        if self._layout.is_new:
+            self._require_sound()
+
+    def _use(self, kind: Any, machine: Machine) -> None:
+        """Let an object of one of the lineage's classes run the entries from now on. Call `_follow` next."""
+        self.machine, self.running_class = machine, kind
+        self.code = code_of(kind)
+        self._modules = {class_of(kind).__module__: class_of(self._lineage.newest).__module__}
+        self._failing: set[object] = set()
+        self._layout = layout_of(kind)
+        self._own = self._lineage.schemas(kind)
+        self._objects = parts_in(machine)
+        self._image = image_of(kind)
         self._dues: tuple[object, Dues] = None, NEVER  # After the position for which they hold.
         # When the `on_leader` methods were last asked, and after which entry. When each command was last returned.
         self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
         self._proposed: dict[str, tuple[int, bytes]] = {}
-        self._follow(None)
-        if self._layout.is_new:
-            self._require_sound()
 
     def _require_sound(self) -> None:
         """Refuse what is only a warning for a machine that an earlier release could serve. :raises TypeError:"""
@@ -143,16 +168,28 @@ class TypedStateMachine:
         carry_out = self._carry_out
         attributes = vars(self.machine)
         elapsed_ms = self.machine._position[2]
+        is_usual = self.in_force is not None and self.switching.state.pending is None
         for index, call in enumerate(commands, first_index):
             attributes["_position"] = index, time_ms, elapsed_ms
             # A slice takes half as long as `startswith`.
-            if call[:1] == UPGRADE:
-                outcomes.append(self._apply_own(call))
-            elif self._in_force is None:
-                raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
-            else:
+            if is_usual and call[:1] != UPGRADE:
                 outcomes.append(carry_out(call, True))
+            else:
+                outcomes.append(self._apply_unusual(call))
+                attributes = vars(self.machine)
+                is_usual = self.in_force is not None and self.switching.state.pending is None
         return outcomes
+
+    def _apply_unusual(self, entry: bytes) -> bytes:
+        if entry.startswith(SWITCH):
+            self.switching.apply(entry, self.position)
+            return b""
+        self.switching.void()
+        if entry.startswith(UPGRADE):
+            return self._apply_own(entry)
+        if self.in_force is None:
+            raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
+        return self._carry_out(entry, True)
 
     def query(self, request: bytes) -> bytes:
         return self._carry_out(request, False)
@@ -189,7 +226,7 @@ class TypedStateMachine:
         except BaseException as error:
             if isinstance(error, BUGS):
                 self.bug = error, lines_of(error)
-            outcome = encode_error(error, self._is_current)
+            outcome = encode_error(error, self._is_current, self._modules)
             # Else the lines would add up if the machine raises the same object again.
             error.__traceback__ = None
             return outcome
@@ -201,7 +238,7 @@ class TypedStateMachine:
         except (ValueError, RecursionError):
             tag = ""
         if "/" not in tag or tag in self._tags:
-            return encode_error(error.with_traceback(None), self._is_current)
+            return encode_error(error.with_traceback(None), self._is_current, self._modules)
         method = tag.partition("/")[0]
         path = method.rpartition(".")[0]
         if path not in self.parts:
@@ -241,6 +278,8 @@ class TypedStateMachine:
         return self._next_dues().time_ms if self._waking else None
 
     def _next_dues(self) -> Dues:
+        if self.switching.state.pending is not None:
+            return NEVER
         # Each step that may change the state makes a new tuple.
         if self._dues[0] is not self.machine._position:
             self._dues = self.machine._position, earliest([*map(self._dues_of, self._waking)])
@@ -254,7 +293,8 @@ class TypedStateMachine:
         self.machine._position = index, time_ms, elapsed_ms
         self._forget_entry()
         has_woken = False
-        for part in self._waking:
+        # A migration has copied the state. What is due meanwhile happens after it.
+        for part in self._waking if self.switching.state.pending is None else ():
             if self._dues_of(part).have_come(elapsed_ms, time_ms):
                 if not has_woken:
                     # Not those of the command at this index.
@@ -286,7 +326,7 @@ class TypedStateMachine:
     # -- commands of the leader
 
     def next_command(self, elapsed_ms: int) -> bytes | None:
-        if not self._proposers:
+        if not self._proposers or self.switching.state.pending is not None:
             return None
         asked_ms, position = self._asked
         if position == self.machine._position and 0 <= elapsed_ms - asked_ms < PROPOSAL_RETRY_MS:
@@ -326,7 +366,7 @@ class TypedStateMachine:
     @property
     def version_in_force(self) -> int:
         """See `IVersionedMachine`."""
-        return self._in_force.schema.version if self._in_force else 0
+        return self.in_force.schema.version if self.in_force else 0
 
     @property
     def parts_in_force(self) -> dict[str, int]:
@@ -340,7 +380,7 @@ class TypedStateMachine:
         )
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
-        in_force = self._in_force
+        in_force = self.in_force
         is_version_due = with_version and self.upgrade is not None
         if not is_version_due and (in_force is None or level <= in_force.level):
             return None
@@ -350,21 +390,48 @@ class TypedStateMachine:
 
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Put the versions of the machine and its parts in force."""
-        entries, before = {"": entry, **entry.parts}, self._versions()
+        entries, before = {"": entry, **entry.parts}, self.versions()
         # Else another leader has done it already.
         if {path: each.after for path, each in entries.items() if each.after} == before:
-            require_all_compatible(self._name, self._own, {path: each.schema for path, each in entries.items()})
+            kind = self._lineage.running({path: each.schema for path, each in entries.items()})
+            if kind != self.running_class:
+                # The cluster begins with an old class, or it has reached this version without a migration.
+                machine = copy_as(kind, self.running_class, self.state()) if before else make(kind)
+                machine._position = self.position
+                self._use(kind, machine)
             for path, each in entries.items():
                 vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
             parts = {path: each.schema for path, each in entry.parts.items()}
-            self._follow(follow(self._in_force, entry.schema, entry.level, parts))
-            for path, version in self._versions().items():
+            self._follow(follow(self.in_force, entry.schema, entry.level, parts))
+            for path, version in self.versions().items():
                 if version != before.get(path):
-                    name = self._layout.parts[path].title
+                    name = full_name(self._name, path).rstrip(".")
                     self._log.info("version {version} of {name} is in force", version=version, name=name)
         return b""
 
-    def _versions(self) -> dict[str, int]:
+    def follow_from(self, in_force: InForce, position: tuple[int, int, int]) -> None:
+        """Let a new replica begin with these versions, after the entry at this position."""
+        self._follow(in_force)
+        self.machine._position = position
+
+    def become(self, other: TypedStateMachine) -> None:
+        """Take over the class, the state and the versions of the replica that a migration has made."""
+        assert other.in_force is not None
+        position = self.position
+        self._use(other.running_class, other.machine)
+        self.follow_from(other.in_force, position)
+
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """The index, the time and the elapsed time of the last entry."""
+        return self.machine._position
+
+    def state(self) -> dict[str, object]:
+        """Return the attributes of the versions in force, by their names with the path."""
+        return self._state(self._schemas)
+
+    def versions(self) -> dict[str, int]:
+        """Return the versions in force, by path."""
         return {path: schema.version for path, schema in self._schemas.items()}
 
     def _initial_values(self, part: Part, entry: Upgrade) -> dict[str, Any]:
@@ -373,7 +440,7 @@ class TypedStateMachine:
 
     def _follow(self, in_force: InForce | None) -> None:
         """Do what these versions do from now on. None: there are none yet, so queries are those of the class."""
-        self._in_force = in_force
+        self.in_force = in_force
         self._schemas = in_force.schemas if in_force else {}
         now = in_force or follow(None, self._own[""], parts={path: each for path, each in self._own.items() if path})
         self._is_current = now.level >= Level.V0_3 or (in_force is None and self._layout.is_new)
@@ -383,8 +450,8 @@ class TypedStateMachine:
         self._waking = [self.parts[path] for path in waking_order(self._schemas) if self._schemas[path].wakes]
         self._follow_calls(now)
         self._upgrades: dict[tuple[int, bool], bytes] = {}
-        is_own = self._versions() == {path: schema.version for path, schema in self._own.items()}
-        self.upgrade = None if is_own else self._make_upgrade(CURRENT, True)
+        is_own = self.versions() == {path: schema.version for path, schema in self._own.items()}
+        self.upgrade = None if is_own else self._make_upgrade(Level.V0_3, True)
 
     def _follow_calls(self, now: InForce) -> None:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
@@ -408,11 +475,11 @@ class TypedStateMachine:
         }
 
     def _make_upgrade(self, level: int, with_version: bool) -> bytes:
-        schemas = self._own if with_version or self._in_force is None else self._schemas
+        schemas = self._own if with_version or self.in_force is None else self._schemas
         if self._layout.is_new and schemas is self._own:
             # No server of an earlier release can follow this entry anyway.
             level = max(level, Level.V0_3)
-        new, before, entries = parts_in(make(self._class)), self._versions(), {}
+        new, before, entries = parts_in(make(self.running_class)), self.versions(), {}
         for path, schema in schemas.items():
             part = self._layout.parts[path]
             added = self._added(part, schema)
@@ -442,12 +509,13 @@ class TypedStateMachine:
 
     @property
     def digest_method(self) -> str:
-        """See `IComparedMachine`. A later class may have more fields, even before its version is in force."""
-        parts = "".join(f", {path} {schema.version}" for path, schema in sorted(self._own.items()) if path)
-        return f"{METHOD}, version {self._own[''].version}{parts}"
+        """See `IComparedMachine`. It depends on the active versions alone, so a later class is compared, too."""
+        parts = "".join(f", {path} {schema.version}" for path, schema in sorted(self._schemas.items()) if path)
+        return f"{METHOD}, version {self.version_in_force}{parts}"
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        return {name: digest_of(value, progress) for name, value in self._state(self._schemas).items()}
+        fields = Fields(self._schemas, self._own)
+        return {name: digest_of(value, progress, fields) for name, value in self.state().items()}
 
     # -- snapshots
 
@@ -462,7 +530,8 @@ class TypedStateMachine:
         :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
         state = self._state(self._schemas or self._own)
-        head = _heads.encode((*self.machine._position, self._in_force))
+        switches = [self.switching.state] if self.switching.state != Switches() else []
+        head = _heads.encode((*self.position, self.in_force, *switches))
         return chain([head], self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
 
     def _chunks_of_0_2(self, state: dict[str, object]) -> Iterator[bytes]:
@@ -512,7 +581,8 @@ class _Restoring:
 
     def __init__(self, replica: TypedStateMachine) -> None:
         self._replica = replica
-        self._head: tuple[int, int, int, InForce | None] | None = None
+        self._head: _Head | None = None
+        self._kind = replica._lineage.newest
         self._reader: Reader | None = None
         self._chunks_of_0_2: list[bytes] = []
 
@@ -524,51 +594,57 @@ class _Restoring:
         else:
             self._chunks_of_0_2.append(chunk)
 
-    def _begin(self, head: tuple[int, int, int, InForce | None]) -> None:
-        replica, in_force = self._replica, head[3]
+    def _begin(self, head: _Head) -> None:
+        lineage, in_force = self._replica._lineage, head.in_force
         if in_force is not None:
-            require_all_compatible(replica._name, replica._own, in_force.schemas)
+            self._kind = lineage.running(in_force.schemas)
             if in_force.level >= Level.V0_3:
-                is_upgrade = any(each.version < replica._own[path].version for path, each in in_force.schemas.items())
-                self._reader = Reader(replica._image, is_upgrade)
+                own = lineage.schemas(self._kind)
+                is_upgrade = any(each.version < own[path].version for path, each in in_force.schemas.items())
+                self._reader = Reader(image_of(self._kind), is_upgrade)
         self._head = head
 
     def finish(self) -> None:
         if self._head is None:
             raise ValueError("the snapshot is empty")
-        replica, in_force = self._replica, self._head[3]
+        replica, head, kind = self._replica, self._head, self._kind
         if self._reader is not None:
-            self._set(self._reader.finish())
-        elif in_force is not None:
-            codec = StateCodec(_struct(replica._layout.parts[""], [*in_force.schema.attributes]))
-            vars(replica.machine).update(msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2))))
+            state = self._reader.finish()
+        elif head.in_force is not None:
+            codec = StateCodec(_struct(layout_of(kind).parts[""], [*head.in_force.schema.attributes]))
+            state = msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2)))
         else:
             # No version was in force yet, so the state was the initial one.
-            self._set(TypedStateMachine(replica._class)._state(replica._own))
-        replica._follow(in_force)
-        replica.machine._position = self._head[:3]
-
-    def _set(self, state: Mapping[str, object]) -> None:
-        for key, value in state.items():
-            path, _, name = key.rpartition(".")
-            vars(self._replica._objects[path])[name] = value
+            state = state_of(make(kind), kind)
+        if kind != replica.running_class:
+            replica._use(kind, make(kind))
+        set_state(replica.machine, state)
+        replica._follow(head.in_force)
+        replica.machine._position = head.index, head.time_ms, head.elapsed_ms
+        replica.switching.restore(head.switches)
 
 
 def is_typed_snapshot(first_chunk: bytes) -> bool:
     """Return whether a snapshot is that of a typed machine."""
     try:
-        return _heads.decode(first_chunk)[3] is not None
+        return _heads.decode(first_chunk).in_force is not None
     except ValueError:
         return False
 
 
-@functools.cache
-def _image_of(machine: Any) -> Image:
-    root, *parts = [
-        (part.machine, {part.full(name): kind for name, kind in part.attributes.items()}, types_in(part))
-        for part in layout_of(machine).parts.values()
-    ]
-    return Image(*root, parts)
+def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:
+    """
+    Check that a server with this class can start with a data directory, as far as versions and schemas tell.
+
+    This runs no command and no migration, and reads no state.
+
+    :param first_chunk: the machine's first chunk in the newest snapshot; None if there is no snapshot.
+    :param log: index and bytes of each committed entry of the kind COMMAND after that snapshot.
+    :raises WrongVersion: it can't. The message is the one of its start.
+    :raises ValueError: the chunk or an entry isn't of a typed machine.
+    """
+    head = _Head(0, 0, 0, None) if first_chunk is None else _heads.decode(first_chunk)
+    require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
 
 
 def _struct(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:

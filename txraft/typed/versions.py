@@ -13,7 +13,7 @@ versions of all parts in force.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 from msgspec import inspect as kinds
@@ -21,7 +21,6 @@ from msgspec import inspect as kinds
 from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls import Parameter, is_command, signature_of, tags_of
-from txraft.typed.determinism import code_of
 from txraft.typed.digest import outline_of
 from txraft.typed.encoding import Codec, parts_of
 from txraft.typed.machine import Machine
@@ -37,6 +36,8 @@ FROM_LEADER = UPGRADE * 2
 
 PART = "part"
 
+MIGRATE = "Undo this, or write a migration: see docs/deploy.md#migrations"
+
 
 class Method(msgspec.Struct, frozen=True, array_like=True):
     """A command or query."""
@@ -50,7 +51,7 @@ class Schema(msgspec.Struct, frozen=True):
     A version of a machine: its commands and queries, and the types of its attributes.
 
     :ivar wakes: whether the class has a method `wake`.
-    :ivar digest: see `txraft.typed.determinism.code_of`.
+    :ivar digest: empty. Releases 0.2 and 0.3 kept a digest of the class's code here.
     :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
         defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
         such as a subclass. These are keys without a value, which all releases keep in their snapshots.
@@ -122,7 +123,7 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
     wakes = part.machine.wake is not Machine.wake
     constants = _constants(types_in(part)) | _outlines(part)
-    return Schema(version, methods, attributes, wakes, code_of(cast(Any, part.machine)), constants)
+    return Schema(version, methods, attributes, wakes, "", constants)
 
 
 def types_of(machine: Any) -> list[Any]:
@@ -209,7 +210,7 @@ def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: boo
     problems = [text for text, is_compatible in changes if not is_compatible]
     if problems:
         what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
-        raise WrongVersion(f"{what}: {'; '.join(problems)}. Undo this, and add something with another name instead")
+        raise WrongVersion(f"{what}: {'; '.join(problems)}. {MIGRATE}")
 
 
 def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:

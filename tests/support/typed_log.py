@@ -1,0 +1,40 @@
+"""A typed machine that applies entries without a cluster."""
+
+from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.state_machine import TypedStateMachine
+
+
+class Log:
+    """A replica, and all entries that it has applied."""
+
+    def __init__(self, machine, first=None):
+        self.replica, self.entries = TypedStateMachine(machine), []
+        self.append(TypedStateMachine(first or machine).upgrade)
+
+    def append(self, entry):
+        self.entries.append(entry)
+        return self.replica.apply(len(self.entries), [entry], 1000)[0]
+
+    def call(self, method, *args, **kwargs):
+        return decode_outcome(method, self.append(encode_call(method, args, kwargs)))
+
+    def ask(self, method, *args):
+        return decode_outcome(method, self.replica.query(encode_call(method, args, {})))
+
+    def begin(self):
+        """Return the entry that ends the attempt."""
+        switching = self.replica.switching
+        self.append(switching.begin())
+        attempt = switching.attempt()
+        [*attempt.load(attempt.compute(lambda: None))]
+        return switching.end(len(self.entries), attempt.digest, attempt.problem)
+
+    def migrate(self):
+        """Return the problem."""
+        self.append(self.begin())
+        return self.replica.switching.problem
+
+    def replayed(self, machine):
+        replica = TypedStateMachine(machine)
+        replica.apply(1, self.entries, 1000)
+        return replica

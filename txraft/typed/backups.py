@@ -1,0 +1,53 @@
+"""`load_backup`: the state in a backup as an ordinary object."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import TypeVar, cast
+
+from txraft.errors import WrongVersion
+from txraft.storage.files import FileSystem
+from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.typed.machine import Machine, is_machine
+from txraft.typed.state_machine import TypedStateMachine, is_typed_snapshot
+
+M = TypeVar("M", bound=Machine)
+
+
+def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
+    """
+    Return an ordinary object of a class with the state in a file of `raftctl backup`. It needs no server.
+
+    If the backup is of an earlier version, this runs the migrations as the servers would. So use it to test a migration
+    on real data, or to export data. What a migration raises arrives here.
+
+        bank = txraft.load_backup(Bank, "bank.backup")
+        assert sum(bank.cents.values()) == 502_000
+
+    :raises FileNotFoundError: there is no such file.
+    :raises StorageError: the file is no backup, or it is damaged.
+    :raises WrongVersion: the class can't take over this state. A server would refuse it, too.
+    :raises ValueError: a migration would lose data, or its result doesn't fit into a snapshot.
+    :raises TypeError: `machine` is no subclass of `Machine` that can be served.
+    """
+    if not is_machine(machine):
+        raise TypeError(f"{machine!r} is no subclass of txraft.Machine; write load_backup(Bank, path)")
+    replica, path = TypedStateMachine(machine), os.fspath(path)
+    restoring = replica.restoring()
+    with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
+        # First, so that damage isn't blamed on the class.
+        name = reader.verify().meta.machine
+    with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
+        first = reader.next_chunk() or b""
+        if not is_typed_snapshot(first):
+            raise WrongVersion(f"{path} has no state of a txraft.Machine, but of {name or 'another state machine'}")
+        try:
+            restoring.add(first)
+        except WrongVersion as error:
+            raise WrongVersion(f"{path} has the state of {name}, which doesn't fit this class: {error}") from None
+        for chunk in iter(reader.next_chunk, None):
+            restoring.add(chunk)
+    restoring.finish()
+    replica.switching.run_all()
+    return cast(M, replica.machine)
