@@ -87,12 +87,20 @@ class Quarantined(NotLeader):
     """
     The state of this server differs from the other servers', so it gives clients no results. Nothing was done: repeat
     the request at another server. `leader_id` is None unless the leader serves.
+
+    A server whose code isn't the active one during a deployment raises this, too, with its own `why`.
     """
 
-    def __init__(self, leader_id: str | None, client_address: str = "", admin_address: str = "") -> None:
+    def __init__(
+        self,
+        leader_id: str | None,
+        client_address: str = "",
+        admin_address: str = "",
+        why: str = "the state of this server differs from the others'",
+    ) -> None:
         super().__init__(leader_id, client_address, admin_address)
         other = f"the leader, {leader_id}" if leader_id else "another server"
-        self.args = (f"the state of this server differs from the others'; ask {other}",)
+        self.args = (f"{why}; ask {other}",)
 
 
 class OutcomeUnknown(Refusal):

@@ -101,6 +101,7 @@ class Recovered:
         entries are kept for slow followers. Without a snapshot, it is 0.
     :ivar base_term: the term of the entry at `base_index`; 0 without a snapshot.
     :ivar commit_index: entries up to this index are committed. Later entries may be committed, too.
+    :ivar served_index: see `ILogStore.note_served`; None if the last run of this server didn't end with that.
     """
 
     identity: Identity
@@ -110,6 +111,7 @@ class Recovered:
     base_index: int = 0
     base_term: int = 0
     commit_index: int = 0
+    served_index: int | None = None
 
 
 @attrs.frozen
@@ -186,6 +188,13 @@ class ILogStore(Interface):
     def bar(reason: str) -> Deferred[None]:
         """
         Make every later `open` fail with this reason, until an operator has decided about the data. Empty: end that.
+
+        Fires when that is durable. Fails with `StorageError`.
+        """
+
+    def note_served(index: int) -> Deferred[None]:
+        """
+        Store at a stop that no client has seen the effect of a later entry here. Only the next `open` may return it.
 
         Fires when that is durable. Fails with `StorageError`.
         """

@@ -61,6 +61,9 @@ class LogStoreDefaults:
     def bar(self, reason: str) -> Deferred[None]:
         return succeed(None)
 
+    def note_served(self, index: int) -> Deferred[None]:
+        return succeed(None)
+
     def restore_files(self) -> Deferred[bool]:
         return succeed(False)
 

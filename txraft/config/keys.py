@@ -15,6 +15,7 @@ import attrs
 from txraft.config.values import (
     ADDRESS,
     ADDRESS_LIST,
+    FINGERPRINT,
     HOST_LIST,
     IP_ADDRESS,
     LOOPBACK_ADDRESS,
@@ -376,6 +377,12 @@ class Config:
         "2",
         "How much of a server's time the comparison of replicas may take, in percent. Raise it to compare a large "
         "state more often. With 0, only `raftctl check` compares. The leader's value counts.",
+    )
+    accept_changed_code: str | None = key(
+        FINGERPRINT,
+        None,
+        "Overrides the refusal of changed code, for the code with this fingerprint only. The refusal shows the value. "
+        "If no server can confirm this server's state, it is kept, and acknowledged results can change.",
     )
     max_command_bytes: int = key(
         size(1),

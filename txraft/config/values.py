@@ -318,6 +318,12 @@ def _parse_name(text: str) -> str:
     return text
 
 
+def _parse_fingerprint(text: str) -> str:
+    if not re.fullmatch("[0-9a-f]{12}", text.lower()):
+        raise ValueError("is not a fingerprint; copy the 12 characters from the server's refusal")
+    return text.lower()
+
+
 def _parse_list(text: str) -> tuple[str, ...]:
     # The brackets of a list in JSON or YAML, but not those of an IPv6 address.
     if text.startswith("[") and text.endswith("]") and not re.match(r"\[[\da-fA-F.]*:[\da-fA-F.]*:[\w.:%]*\]", text):
@@ -396,6 +402,7 @@ PORT_OR_OFF = Kind("A port from 1 to 65535, or off", _parse_port_or_off)
 YES_NO = Kind("yes or no", _parse_yes_no)
 TEXT = Kind("Text", _parse_text)
 NAME = Kind("1 to 64 letters, digits, dots, hyphens and underscores", _parse_name)
+FINGERPRINT = Kind("A fingerprint of code", _parse_fingerprint)
 PATH = Kind("A path", parse_path)
 ADDRESS = Kind("An address", _parse_text)
 IP_ADDRESS = Kind("An IP address", _parse_ip)

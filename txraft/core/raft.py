@@ -164,6 +164,8 @@ class Raft:
     leader can go on with it. It may stand still, but it never runs ahead: between any two entries of a log, it
     counts no more than the time that has passed. 0: nobody has begun to count.
     """
+    holds_time = False
+    """Set by the owner: new entries get the elapsed time of the last one. So no timer of the machine fires at them."""
     _monotonic_ms = 0
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
@@ -624,7 +626,7 @@ class Raft:
             kind,
             self.time_ms if time_ms is None else time_ms,
             commands,
-            self.elapsed_ms,
+            (self.holds_time and self.log.last_elapsed_ms) or self.elapsed_ms,
         )
         if kind is EntryKind.CONFIGURATION:
             self._note_memberships(first_index)

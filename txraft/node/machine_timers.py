@@ -27,7 +27,7 @@ After a restart of all servers, time goes on from the last entry. So no timer is
 def check_timer(raft: Raft, state: State) -> None:
     """If this server leads, append an entry if the machine's timer is due, or it has a command. Call this each tick."""
     leader = raft.role
-    if not isinstance(leader, Leader):
+    if not isinstance(leader, Leader) or raft.holds_time:
         return
     if state.proposing is not None and _may_append_command(raft, leader):
         command = state.run(state.proposing.next_command, raft.elapsed_ms)

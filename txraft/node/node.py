@@ -48,7 +48,9 @@ from txraft.errors import (
     ProtocolError,
     Refusal,
 )
+from txraft.fingerprint import Code
 from txraft.interfaces import IStateMachine
+from txraft.node.deployments import Deployments
 from txraft.node.disk_room import DiskRoom
 from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.forking import IForker
@@ -71,6 +73,7 @@ from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import Applier, State
 from txraft.node.status import Inspector, NodeStatus
+from txraft.node.stopping import Stopping
 from txraft.node.watches import Watches
 from txraft.node.why import timing_of
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
@@ -127,10 +130,12 @@ class RaftNode(Service):
         rng: random.Random,
         wall_ms: Callable[[], int],
         forker: IForker | None = None,
+        code: Code | None = None,
     ) -> None:
         """
         :param wall_ms: the wall clock, in ms since 1970. It only stamps entries.
         :param forker: runs the child processes that write snapshots. None: snapshots are written by this process.
+        :param code: the source of a machine of bytes, for `txraft.node.deployments`. A typed machine knows its own.
         :raises ValueError: the timeouts in `settings` contradict each other.
         """
         self.settings = settings
@@ -149,7 +154,7 @@ class RaftNode(Service):
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
         self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
-        self._state = state = State(machine, self.sessions)
+        self._state = state = State(machine, self.sessions, code)
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
@@ -161,8 +166,13 @@ class RaftNode(Service):
         self.inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
         self.checks: list[Check] = self.inspector.checks
         self.succession = Succession(server, state, self.applier, self.replicas.quarantined, self._transfer)
-        self.succession.preferred.append(self.replicas.sources)
-        self.checks.append(self.succession.reasons)
+        self.deployments = deployments = Deployments(
+            server, state, self.replicas, self.snapshots, self.upgrades, self.end_reads
+        )
+        self._stopping = Stopping(server, state, log_store, self.snapshots, deployments)
+        self.snapshots.on_restored = self._restored
+        self.succession.preferred += [deployments.serving, deployments.confirmed, self.replicas.sources]
+        self.checks += [self.succession.reasons, deployments.reasons]
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -332,8 +342,8 @@ class RaftNode(Service):
         :raises Refusal: the commands can't be taken; nothing was done.
         """
         raft = self._server.running_raft(longest)
-        if self._server.is_quarantined and needs_state:
-            raise self.replicas.refusal(raft)
+        if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
+            raise self._refusal(raft)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
@@ -341,6 +351,8 @@ class RaftNode(Service):
             self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
             self._server.arm_flush()
             return
+        if self._server.holds_commands and self._server.is_on_standby:
+            raise self._refusal(raft)
         if leader is not self._reserved_by:
             self._forwarder.set_aside(raft)
             self._reserved_by = leader
@@ -354,6 +366,10 @@ class RaftNode(Service):
             raise Overloaded("max_uncommitted_bytes", self.settings.max_uncommitted_bytes) from None
         self._server.arm_flush()
 
+    def _refusal(self, raft: Raft) -> Refusal:
+        """Return why this server's state gives no results."""
+        return (self.replicas if self._server.is_quarantined else self.deployments).refusal(raft)
+
     def _append_proposals(self, raft: Raft) -> None:
         """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
         role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
@@ -362,6 +378,11 @@ class RaftNode(Service):
             self._forwarder.send_proposals(raft)
             return
         if role.reconfiguration.transfer_to or self.succession.planned:
+            return
+        if self._server.holds_commands:
+            if self._server.is_unconfirmed:
+                # This may last until an operator comes. In the outbox, proposals have a deadline.
+                self._forwarder.set_aside(raft)
             return
         if role is not self._reserved_by:
             self._forwarder.set_aside(raft)
@@ -422,8 +443,8 @@ class RaftNode(Service):
         limit = self.settings.max_pending_reads
         try:
             raft = self._server.running_raft(longest)
-            if self._server.is_quarantined:
-                raise self.replicas.refusal(raft)
+            if self._server.is_quarantined or self._server.is_on_standby:
+                raise self._refusal(raft)
             if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
                 raise self._server.not_leader(raft)
             if self._reads.count and self._reads.count + len(requests) > limit:
@@ -601,17 +622,22 @@ class RaftNode(Service):
         self.belonging = self.inspector.belonging = belonging
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
+        self.deployments.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
         self._schedule_tick()
         self._server.arm_flush()
 
+    def leave(self) -> Deferred[None]:
+        """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
+        return self._stopping.hand_over().addCallback(lambda _: self.succession.leave())
+
     def stopService(self) -> Deferred[None]:
         """
-        Answer pending requests, then close network and disk. Fires when that is done.
+        Answer pending requests, take a snapshot of a user's machine, and close network and disk. Fires after that.
 
-        Each of the two steps takes at most `stop_timeout`, as a disk may never answer. A proposal that is still pending
-        then fails with `OutcomeUnknown`.
+        The first and the last step take at most `stop_timeout`, as a disk may never answer. A proposal that is still
+        pending then fails with `OutcomeUnknown`.
         """
         Service.stopService(self)
         if self._server.phase is Phase.NEW:
@@ -626,6 +652,9 @@ class RaftNode(Service):
 
     def _stop(self, _: None) -> Deferred[None]:
         self._end_pending("this server is stopping")
+        return self._stopping.save_state().addCallback(self._saved)
+
+    def _saved(self, _: None) -> Deferred[None]:
         self._server.enter(Phase.CLOSED)
         return self._close()
 
@@ -677,6 +706,7 @@ class RaftNode(Service):
         if self._closed is None:
             if self._tick_call is not None and self._tick_call.active():
                 self._tick_call.cancel()
+            self._stopping.note_served()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
         return self._within_timeout(self._closed)
@@ -721,7 +751,8 @@ class RaftNode(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            self.on_report(sender, message.payload)
+            if not self.deployments.receive(sender, message.payload):
+                self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)
 
@@ -742,6 +773,7 @@ class RaftNode(Service):
             raft.tick()
             check_timer(raft, self._state)
             self.replicas.tick(raft)
+            self.deployments.tick(raft)
             self.succession.tick(raft)
         except Exception as error:
             self.fail_with(error)
@@ -868,7 +900,7 @@ class RaftNode(Service):
 
     def _apply_slice(self, raft: Raft) -> None:
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
-        if self.snapshots.taker.holds_state or self.replicas.holds_state:
+        if self.snapshots.taker.holds_state or self.replicas.holds_state or self.deployments.holds_state:
             return
         seconds, reads = self._clock.seconds, self._reads
         deadline = seconds() + self.settings.apply_slice_ms / 1000
@@ -879,11 +911,24 @@ class RaftNode(Service):
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()
 
-    def _applied(self, raft: Raft, run: EntryRun) -> None:
+    def _applied(self, raft: Raft, run: EntryRun) -> bool:
+        """Return whether to apply no further entry now."""
+        is_trusted = self._state.is_trusted
         if run.kind is EntryKind.CHECK:
             self.replicas.applied(raft, run)
         elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
+        elif self._state.doubt_index:
+            self._proposals.end("this server is on standby during a deployment", kept_index=0)
+        if is_trusted and not self.deployments.is_busy:
+            return False
+        self.deployments.note(raft)
+        return self.replicas.holds_state or self.deployments.holds_state
+
+    def _restored(self) -> None:
+        assert self.raft is not None
+        self.replicas.restored()
+        self.deployments.note(self.raft)
 
     # -- what has changed since the last flush
 
@@ -907,6 +952,7 @@ class RaftNode(Service):
     def _note_leadership(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
         before, self._role, self._has_chores = self._role, raft.role, True
+        self.deployments.note(raft)
         if isinstance(before, Leader):
             self._peer_disks.note_followers(before)
             # Entries up to here are applied soon, and answered then. The rest may wait for a disk that never answers.

@@ -3,6 +3,9 @@ One server's part in the comparison of replicas. `txraft.sessions.comparisons` h
 
 The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
+
+A server with an unconfirmed state pauses at the check, and reports its digest only if another one confirms it. See
+`txraft.node.confirmation`.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
+import attrs
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.logger import Logger
@@ -17,10 +21,11 @@ from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.log import EntryKind, EntryRun
+from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
+from txraft.node.confirmation import Confirmation, Result, confirm, is_worth_a_digest, unapplied
 from txraft.node.digests import Digest, Digester
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
@@ -30,7 +35,7 @@ from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.snapshots import SnapshotKeeper
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, decode, encode
+from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
 
 LOOK_S = 0.1
 """How often a server looks for something to do."""
@@ -44,13 +49,22 @@ PATIENCE_S = 30.0
 RETRY_S = 1.0
 """How long a server waits before it repeats an entry that was refused."""
 
-_SCANNED_ENTRIES = 4096
+HURRIED_S = 0.5
+"""The least pause between two checks while a server waits for one to confirm its state."""
+
+_UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
+_UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
 _MAX_PROBLEM_CHARACTERS = 300
 _NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
 
 class Replicas:
-    """Compares this server's state with the other members'."""
+    """
+    Compares this server's state with the other members'.
+
+    :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
+    :ivar witnesses: returns the other members that are up, and have a confirmed state.
+    """
 
     _log = Logger()
 
@@ -72,7 +86,12 @@ class Replicas:
         self._table = state.sessions.comparisons
         self._rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
-        snapshots.is_rebuilding, snapshots.on_restored = lambda: bool(self.rebuild_index), self.restored
+        self._snapshots = snapshots
+        snapshots.is_rebuilding = lambda: bool(self.rebuild_index or state.doubt_index)
+        self.confirmation = Confirmation()
+        self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
+        self._confirming: Confirmation | None = None
+        self._has_checked_at_once = False
         snapshots.receiver.is_wanted, snapshots.receiver.before_receiving = self.wants, self.before_receiving
         self._report: Report | None = None
         self._digesting: Deferred[Any] | None = None
@@ -83,7 +102,7 @@ class Replicas:
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         # In seconds of the clock.
-        self._look_at = self._propose_at = self._checked_at = 0.0
+        self._look_at = self._propose_at = self._checked_at = self._hurried_until = 0.0
         self._stale_since: float | None = None
 
     @property
@@ -109,8 +128,13 @@ class Replicas:
 
     @property
     def holds_state(self) -> bool:
-        """Whether the living state is being saved before a rebuild. Nothing may be applied then."""
-        return self._rebuilder.holds_state
+        """Whether the living state is being confirmed, or saved before a rebuild. Nothing may be applied then."""
+        return self._confirming is not None or self._rebuilder.holds_state
+
+    @property
+    def is_snapshot_due(self) -> bool:
+        """Whether this server would take a snapshot if its state were confirmed."""
+        return self._snapshots.limit.bytes >= self._snapshots.taker.due_bytes()
 
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
@@ -119,9 +143,11 @@ class Replicas:
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
         """Keep a state that differs, or that the operator has given up, before a snapshot replaces it."""
         indexes = [
-            at for at, entry in _unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
+            at for at, entry in unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
         ]
-        if self._own_alarm is None and not indexes:
+        alarm = self._own_alarm
+        # No client has seen an unconfirmed state.
+        if (alarm is None and not indexes) or (self._state.doubt_index and not (alarm and alarm.parts)):
             return succeed(None)
         return self._rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
@@ -138,20 +164,49 @@ class Replicas:
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """Entries of the kind CHECK were applied. Call this before the next entry changes the state."""
         self._note_quarantine(raft)
-        findings = self._findings
+        # The digests of a cluster that this one was recovered from can still confirm a replay.
+        findings = self._table.last if self._state.doubt_index else self._findings
         if findings is not None and findings.current.at.index >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
-            # A server that replays or catches up would digest its state many times, for checks that are over.
-            is_over = any(isinstance(entry, Check) for _, entry in _unapplied(raft))
-            if not is_over and not self.rebuild_index and raft.server_id in findings.current.check.members:
+            if not self.rebuild_index and self._needs_digest(raft, findings):
+                if self._state.doubt_index:
+                    self._confirming = Confirmation(findings.current.at.index, is_live=not self._server.is_replaying)
                 self._digest(raft, findings.current.at.index)
+                self._confirm(raft)
         self._look_at = 0.0
+
+    def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
+        if self._state.doubt_index:
+            return is_worth_a_digest(raft, findings)
+        # A server that replays or catches up would digest its state many times, for checks that are over.
+        is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
+        return not is_over and raft.server_id in findings.current.check.members
+
+    def _confirm(self, raft: Raft) -> None:
+        """End the pause at a check, if this server's digest and the witnesses' reports are there."""
+        findings, own, begun = self._table.last, self._report, self._confirming
+        if begun is None or own is None or findings is None:
+            return
+        # A leader that holds commands also holds the reports that it would wait for.
+        is_waiting = self._clock.seconds() < self._checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
+        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting)
+        if found is None:
+            return
+        self.confirmation, self._confirming = attrs.evolve(found, is_live=begun.is_live), None
+        self._server.arm_flush()
+        if found.result is Result.EQUAL:
+            self._state.confirm()
+            if self.is_snapshot_due:
+                self._snapshots.take().addErrback(lambda _: None)
+        else:
+            parts = found.parts or msgspec.UNSET
+            self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
 
     def restored(self) -> None:
         """A snapshot has replaced the state and the table."""
         self._forget_digest()
-        self._digested_index, self._checked_at = 0, self._clock.seconds()
+        self._digested_index, self._checked_at, self.confirmation = 0, self._clock.seconds(), Confirmation()
         assert self._server.raft is not None
         self._note_quarantine(self._server.raft)
 
@@ -192,7 +247,7 @@ class Replicas:
     def _forget_digest(self) -> None:
         if self._digesting is not None:
             self._digesting.cancel()
-        self._report = None
+        self._report = self._confirming = None
 
     def end(self, stopped: Stopped) -> None:
         """End child processes, transfers and requests: this server does nothing more."""
@@ -208,6 +263,8 @@ class Replicas:
     def tick(self, raft: Raft) -> None:
         """Do what is due. Call this after each tick."""
         now = self._clock.seconds()
+        if self._confirming is not None:
+            self._confirm(raft)
         if now < self._look_at or not raft.is_restored:
             return
         self._look_at = now + LOOK_S
@@ -237,7 +294,8 @@ class Replicas:
         raft, findings = self._server.raft, self._findings
         if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
             return None
-        if not any(can_take(leader, server_id, index) for server_id, index in _rebuilds(findings).items()):
+        rebuilds = _rebuilds(findings).items()
+        if not any(can_take(leader, server_id, index) for server_id, index in rebuilds) or not findings.has_difference:
             return None
         # The reports that are on their way may yet confirm this server's state.
         return findings.sources if raft.server_id in findings.sources or not self._awaited(raft, findings) else None
@@ -250,9 +308,12 @@ class Replicas:
 
     def _report_if_due(self, raft: Raft, findings: Findings) -> None:
         current = findings.current
-        if self._digesting is not None or self.rebuild_index or raft.server_id not in current.check.members:
+        if self._digesting or self._confirming or self.rebuild_index or raft.server_id not in current.check.members:
             return
         known, own = current.reports.get(raft.server_id), self._report
+        if own is not None and not own.problem and 0 < self._state.doubt_index <= own.index:
+            # An entry after the check has shown that this code wasn't the active one.
+            own = None
         # A state that comes from a snapshot was never compared, whatever this server has reported before.
         if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
             own = self._new_report(current.at.index, problem="it has missed that entry", asks_again=True)
@@ -279,9 +340,14 @@ class Replicas:
 
     def _is_check_due(self, leader: Leader, findings: Findings | None, now: float) -> bool:
         raft = leader.raft
-        if self._stale_since is None or now < self._stale_since + DELAY_S or self._why_no_checks(raft, findings):
+        pause_s: float | None = max(HURRIED_S, 2 * _cost_s(findings))
+        if now >= self._hurried_until:
+            if self._stale_since is None or now < self._stale_since + DELAY_S:
+                return False
+            pause_s = self._pause_s(findings)
+        # The digests of a single server confirm its replay after a crash, if the code has changed.
+        if self._server.holds_commands or (self._table.code is None and self._why_no_checks(raft, findings)):
             return False
-        pause_s = self._pause_s(findings)
         if pause_s is None or now < self._checked_at + pause_s or not self._may_propose(raft):
             return False
         # Only the last check takes reports. Without this wait, a slow server would never be compared.
@@ -322,7 +388,7 @@ class Replicas:
         if (index := self.rebuild_index) and _is_up_to_date(raft):
             self._rebuilder.advance(raft, index)
         # A leader that no majority has confirmed could spread a wrong state.
-        is_source = raft.server_id in findings.sources and not self.is_quarantined
+        is_source = (raft.server_id in findings.sources or not findings.has_difference) and not self.is_quarantined
         self._sender.advance(leader if is_source else None, _rebuilds(findings))
 
     def _log_alarms(self, raft: Raft) -> None:
@@ -341,6 +407,33 @@ class Replicas:
             self._log.info("no difference between the replicas is known any more")
         self._logged = sentences
 
+    # -- deployments
+
+    def hurry(self) -> None:
+        """As the leader, check soon, whatever that costs: a server needs that to confirm its state."""
+        self._hurried_until = self._clock.seconds() + LOOK_S
+
+    def check_at_once(self, raft: Raft) -> bool:
+        """As the leader, put a digest of the present state into the log. Call this until it returns True."""
+        findings, self._look_at = self._findings, 0.0
+        if self._is_proposing:
+            return False
+        if self._has_checked_at_once and findings is not None and findings.current.at.index > self._state.changed_index:
+            return raft.server_id in findings.current.reports
+        self._has_checked_at_once = True
+        self._propose_quietly(self._check_entry(raft))
+        return False
+
+    def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
+        """As the leader, rebuild servers whose states can't be confirmed."""
+        findings = self._findings
+        if findings is None:
+            self.hurry()
+        elif not self.is_quarantined and self._may_propose(raft):
+            needy = {*server_ids} - _rebuilds(findings).keys()
+            if servers := {server_id: each for server_id, each in _members(raft).items() if server_id in needy}:
+                self._propose_quietly(Rebuild(servers))
+
     # -- operators
 
     def check(self) -> Deferred[ComparisonStatus]:
@@ -353,7 +446,7 @@ class Replicas:
             raft = self._server.leadership().raft
         except Refusal as refusal:
             return fail(refusal)
-        if why := self._why_no_checks(raft, self._findings):
+        if why := self._why_no_checks(raft, self._findings) or (_UNCONFIRMED_LEADER if self._state.doubt_index else ""):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
         return self._propose(encode(self._check_entry(raft)), forward=False).addCallback(self._wait)
 
@@ -380,6 +473,12 @@ class Replicas:
         members, findings = _members(raft), self._findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
+        if self._state.doubt_index:
+            raise CheckRefused(_UNCONFIRMED_LEADER)
+        if findings is not None and server_id in findings.changed:
+            if keep:
+                raise CheckRefused(f"changed code has made the state of {server_id}; `raftctl health` says what to do")
+            return Rebuild({server_id: members[server_id]})
         alarms = findings.alarms_of(members) if findings is not None else {}
         if findings is None or not alarms:
             raise CheckRefused("no state is known to differ, so nothing needs a rebuild. `raftctl check` compares now")
@@ -440,15 +539,6 @@ def _cost_s(findings: Findings | None) -> float:
     return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000
 
 
-def _unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
-    """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
-    log = raft.log
-    for first_index in range(raft.applied_index + 1, log.last_index + 1, _SCANNED_ENTRIES):
-        for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
-            if run.kind is EntryKind.CHECK:
-                yield from enumerate(map(decode, run.commands), run.first_index)
-
-
 def _is_up_to_date(raft: Raft) -> bool:
     """Return whether the table tells the present, as far as this server can know. After a start it tells the past."""
-    return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(_unapplied(raft))
+    return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))

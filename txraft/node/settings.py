@@ -50,6 +50,7 @@ class NodeSettings:
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
     check_percent: int = 2
+    accept_changed_code: str | None = None
     leader_priority: int = DEFAULT_PRIORITY
 
     @property

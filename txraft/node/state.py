@@ -18,6 +18,7 @@ from twisted.internet.interfaces import IReactorTime
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import FatalError, MachineError, WrongVersion
+from txraft.fingerprint import Code
 from txraft.interfaces import (
     IPreparedRestore,
     IProposingMachine,
@@ -39,6 +40,11 @@ MAX_CHUNK = 4096
 FIRST_CHUNK = 16
 """The size of the first call, when nothing is known of the machine's speed. A chunk grows by this factor at most."""
 
+UNKNOWN_CODE = "0" * 12
+"""The fingerprint of a machine without source."""
+
+_CALLS = (EntryKind.COMMAND, EntryKind.SESSION)
+
 _SEQUENCES = (list, Sequence)
 """`list` comes first, since the test for an abstract class is slow."""
 
@@ -53,9 +59,18 @@ class State:
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
+    :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
+    :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
+    :ivar is_foreign: whether other code is active. See `txraft.node.deployments`.
+    :ivar doubt_index: the first entry that foreign code has applied since the state was last confirmed; 0: none.
+    :ivar is_trusted: neither of the two is the case, so the state may give results.
     """
 
-    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None) -> None:
+    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
+        """:param code: of a machine that has no attribute `code` for it. A migration changes that of a typed one."""
+        self.code = self._code = code
+        self.changed_index = self.doubt_index = 0
+        self.is_foreign, self.is_trusted = False, True
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
         self.elapsed_ms = self.origin = 0
@@ -68,6 +83,42 @@ class State:
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
+        self._note_code()
+
+    @property
+    def fingerprint(self) -> str:
+        """That of `code`."""
+        return self.code.fingerprint if self.code else UNKNOWN_CODE
+
+    def confirm(self) -> None:
+        """The state is known to be what the active code has made."""
+        self.doubt_index = 0
+        self._note_code()
+
+    def restored(self, snapshot: Snapshot) -> None:
+        """The machine and the sessions have got the state of this snapshot."""
+        self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
+        self.confirm()
+
+    def _note_code(self) -> None:
+        own, active = getattr(self.machine, "code", None), self._comparisons.code
+        self.code = own if isinstance(own, Code) else self._code
+        self.is_foreign = active is not None and active.fingerprint != self.fingerprint
+        self.is_trusted = not (self.is_foreign or self.doubt_index)
+
+    def _note_change(self, run: EntryRun) -> None:
+        self.changed_index = run.last_index
+        if self.is_foreign and not self.doubt_index:
+            self.doubt_index = run.first_index
+
+    def _note_activation(self, first_index: int) -> None:
+        """Other code has become active, for the entries from `first_index` on."""
+        self._note_code()
+        if self.is_foreign and self.changed_index >= first_index:
+            first_index = max(first_index, self.origin + 1)
+            self.doubt_index = min(self.doubt_index or first_index, first_index)
+        elif not self.is_foreign and self.doubt_index >= first_index:
+            self.confirm()
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -93,18 +144,31 @@ class State:
             self._advance(run)
         if run.kind is EntryKind.COMMAND:
             self._comparisons.is_stale = True
-            return self._apply_commands(
-                run.first_index, run.commands, run.time_ms, is_late if self._is_sliced else None
-            )
+            return self._apply_command_entries(run, is_late if self._is_sliced else None)
         if run.kind is EntryKind.SESSION:
             self._comparisons.is_stale = True
+            self._note_change(run)
             return self._apply_session_entries(run)
         return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
+
+    def _apply_command_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
+        was_foreign = self.is_foreign
+        results = self._apply_commands(run.first_index, run.commands, run.time_ms, is_late)
+        self.changed_index = run.first_index + len(results) - 1
+        if self.code is not None:
+            self._note_code()
+        # An entry that chooses another class of a typed machine runs no command of either.
+        if was_foreign and self.is_foreign:
+            self.doubt_index = self.doubt_index or run.first_index
+        return results
 
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
         """The result of each entry is its index."""
         for index, data in enumerate(run.commands, run.first_index):
+            before = self._comparisons.code
             self._comparisons.apply(Point(index, run.time_ms), data)
+            if (active := self._comparisons.code) is not before and active is not None:
+                self._note_activation(active.first_index)
         return range(run.first_index, run.last_index + 1)
 
     def _advance(self, run: EntryRun) -> None:
@@ -112,9 +176,13 @@ class State:
         self.elapsed_ms = run.elapsed_ms
         try:
             # Time alone doesn't call for a check. Otherwise, the entries of one check would call for the next.
-            if not self._comparisons.is_stale:
+            if run.kind not in _CALLS or not self._comparisons.is_stale:
                 is_due = (due_ms := self.next_timer_ms) is not None and due_ms <= run.elapsed_ms
-                self._comparisons.is_stale = is_due or self.is_due_by_day(run.time_ms)
+                is_due = is_due or self.is_due_by_day(run.time_ms)
+                self._comparisons.is_stale |= is_due
+                # A no-op that tells the time is for a timer of the leader's code, which this code may lack.
+                if is_due or run.kind is EntryKind.NOOP:
+                    self._note_change(run)
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
         except BaseException as error:
             where = f"in advance() at entry {run.first_index}"
@@ -205,11 +273,11 @@ class Applier:
         proposals: Proposals,
         clock: IReactorTime,
         slice_s: float,
-        on_applied: Callable[[Raft, EntryRun], None] = lambda raft, run: None,
+        on_applied: Callable[[Raft, EntryRun], bool | None] = lambda raft, run: None,
     ) -> None:
         """
         :param slice_s: about how long a slice may take, in seconds.
-        :param on_applied: called after each run, before its results go out.
+        :param on_applied: called after each run, before its results go out. Returns whether to stop at that run.
         """
         self._on_applied = on_applied
         self._state = state
@@ -257,10 +325,10 @@ class Applier:
                     self._adapt(len(results), seconds)
                     self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
-                self._on_applied(raft, run)
+                must_stop = self._on_applied(raft, run)
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)
-                if is_cut or is_late():
+                if is_cut or must_stop or is_late():
                     self._is_paused = True
                     self._clock.callLater(0, self._resume)
                     return
@@ -273,7 +341,12 @@ class Applier:
         if watch is None:
             return self._state.apply(run, is_late)
         watch.begin(run.first_index, run.last_index)
-        results = self._state.apply(run, is_late)
+        try:
+            results = self._state.apply(run, is_late)
+        except WrongVersion:
+            # The class is to blame, and not the entry.
+            watch.close()
+            raise
         watch.end()
         if run.last_index >= watch.last_index:
             watch.close()
@@ -373,7 +446,7 @@ class _Restoring:
                 f"the state machine cannot be restored from the snapshot at entry {index}"
             ) from self._error
         self._state.sessions.become(self._sessions)
-        self._state.elapsed_ms, self._state.origin = self._snapshot.meta.elapsed_ms, index
+        self._state.restored(self._snapshot)
 
     def _become(self) -> None:
         if self._prepared is None:

@@ -95,7 +95,7 @@ class ServerService(MultiService):
     def stopService(self) -> Deferred[Any]:
         """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
         stop: Callable[[], Deferred[Any]] = super().stopService
-        return self._node.succession.leave().addCallback(lambda _: stop())
+        return self._node.leave().addCallback(lambda _: stop())
 
     def _failed(self, error: FatalError) -> None:
         advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
@@ -248,8 +248,13 @@ class FrontEnd(Part):
         if not self.running:
             return
         raft = self._node.live_raft()
-        is_waiting = raft is not None and raft.leader_id is None and raft.server_id in raft.membership.members
-        if is_waiting and self._reactor.seconds() < deadline:
+        is_member = raft is not None and raft.server_id in raft.membership.members
+        if (
+            raft is not None
+            and is_member
+            and self._node.deployments.is_starting(raft)
+            and self._reactor.seconds() < deadline
+        ):
             self._reactor.callLater(LEADER_POLL_S, self._accept, deadline)
             return
         for port in self._ports:

@@ -7,8 +7,11 @@ The comparison of replicas, as the log records it.
 
 The table is part of the replicated state. So an alarm survives restarts, snapshots and changes of the leader.
 
+The table also knows which code is active, see `Activate`.
+
 **Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
 session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. It is there from the first check on.
+The active code is another such record, with the letter "f".
 """
 
 from __future__ import annotations
@@ -16,9 +19,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 LETTER = b"k"
+CODE_LETTER = b"f"
 _LENGTH_BYTES = 4
 
 
@@ -53,6 +57,7 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar cost_ms: the processor time that the digest took.
     :ivar problem: why there is no digest; empty if there is one.
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
+    :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
     """
 
     index: int
@@ -64,6 +69,7 @@ class Report(Struct, frozen=True, tag="report"):
     cost_ms: int = 0
     problem: str = ""
     asks_again: bool = False
+    changed_parts: tuple[str, ...] | UnsetType = UNSET
 
     def says_same(self, other: Report) -> bool:
         """Return whether both describe the same state, or have the same problem."""
@@ -80,6 +86,18 @@ class Rebuild(Struct, frozen=True, tag="rebuild"):
 
     servers: dict[str, int]
     kept: str = ""
+
+
+class Activate(Struct, frozen=True, tag="activate"):
+    """
+    An entry after which commands mean what this code does. See `txraft.node.deployments`, and `Code` for the fields.
+
+    :ivar first_index: the entries from here on are this code's, even if they come before this entry.
+    """
+
+    fingerprint: str
+    modules: dict[str, str]
+    first_index: int
 
 
 class Alarm(Struct, frozen=True):
@@ -148,6 +166,21 @@ class Findings(Struct):
     alarms: dict[str, Alarm] = {}
     sources: list[str] = []
 
+    @property
+    def has_difference(self) -> bool:
+        """Whether confirmed states are known to differ. A rebuild after a deployment is no sign of that."""
+        return any(alarm.parts for alarm in self.alarms.values())
+
+    @property
+    def changed(self) -> dict[str, tuple[str, ...]]:
+        """The parts that differ because of changed code, by server id. Each server's last report counts."""
+        reports = {**(self.previous.reports if self.previous else {}), **self.current.reports}
+        return {
+            server_id: report.changed_parts
+            for server_id, report in sorted(reports.items())
+            if report.changed_parts is not UNSET and server_id not in self.alarms
+        }
+
     def begin(self, round_: Round) -> None:
         """Begin the next round, and forget servers that have left."""
         members = round_.check.members
@@ -185,7 +218,7 @@ class Findings(Struct):
             if len(self.sources) == len(current.check.members):
                 self.all_agreed = current.at
         # To differ from a state that is known to be wrong is no fault.
-        serving = [report for report in current.compared if not self._is_quarantined(report.server_id)]
+        serving = [report for report in current.compared if not self.is_quarantined(report.server_id)]
         for report in current.compared:
             if majority is None or report.method != majority.method:
                 self._compare(report, serving, is_outvoted=False)
@@ -195,22 +228,17 @@ class Findings(Struct):
             else:
                 self._compare(report, [majority], is_outvoted=True)
 
-    def _is_quarantined(self, server_id: str) -> bool:
+    def is_quarantined(self, server_id: str) -> bool:
+        """Return whether a majority, or the operator, has chosen another state than this server's."""
         return server_id in self.alarms and self.alarms[server_id].is_quarantined
 
     def _compare(self, report: Report, others: Iterable[Report], is_outvoted: bool) -> None:
         """Raise an alarm if one of the others has another state."""
-        parts = {
-            name
-            for other in others
-            if other.method == report.method
-            for name in other.digests.keys() | report.digests.keys()
-            if other.digests.get(name) != report.digests.get(name)
-        }
+        parts = differing_parts(report, others)
         # The loss of a good server must not bring a bad one back into service.
-        is_kept_out = self._is_quarantined(report.server_id) and not is_outvoted
+        is_kept_out = self.is_quarantined(report.server_id) and not is_outvoted
         if parts and not is_kept_out:
-            self.alarms[report.server_id] = Alarm(report.directory, tuple(sorted(parts)), is_outvoted)
+            self.alarms[report.server_id] = Alarm(report.directory, parts, is_outvoted)
 
     def rebuild(self, index: int, entry: Rebuild) -> None:
         """Quarantine the servers until they report a state that comes from a newer snapshot."""
@@ -224,11 +252,24 @@ class Findings(Struct):
         self.sources = [server_id for server_id in self.sources if server_id not in entry.servers]
 
 
-Entry = Check | Report | Rebuild
+def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]:
+    """Return the names of the parts in which any of the others has another state, sorted."""
+    parts = {
+        name
+        for other in others
+        if other.method == report.method
+        for name in other.digests.keys() | report.digests.keys()
+        if other.digests.get(name) != report.digests.get(name)
+    }
+    return tuple(sorted(parts))
+
+
+Entry = Check | Report | Rebuild | Activate
 
 encode = msgspec.msgpack.encode
 _entries = msgspec.msgpack.Decoder(Entry)
 _records = msgspec.msgpack.Decoder(tuple[bool, Findings])
+_codes = msgspec.msgpack.Decoder(Activate)
 
 
 def decode(data: bytes) -> Entry | None:
@@ -245,11 +286,18 @@ class ComparisonTable:
     The comparisons up to one index of the log.
 
     :ivar is_stale: whether a check could find something new, since the state may have changed after the last one.
+    :ivar code: the active code; None if there is none yet. It stays in a restored or recovered cluster.
     """
 
     def __init__(self) -> None:
         self.is_stale = False
+        self.code: Activate | None = None
         self._findings: Findings | None = None
+
+    @property
+    def last(self) -> Findings | None:
+        """The findings of the cluster that has made the last check, or None."""
+        return self._findings
 
     def of(self, cluster_id: str) -> Findings | None:
         """
@@ -279,15 +327,16 @@ class ComparisonTable:
             findings.add(entry)
         elif isinstance(entry, Rebuild) and findings is not None:
             findings.rebuild(at.index, entry)
+        elif isinstance(entry, Activate):
+            self.code = entry
 
     # -- snapshots
 
     def records(self) -> list[bytes]:
         """Return the table as it is now. Before the first check there is no record, which release 0.2 would refuse."""
-        if self._findings is None:
-            return []
-        data = encode((self.is_stale, self._findings))
-        return [LETTER + len(data).to_bytes(_LENGTH_BYTES) + data]
+        values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code}
+        records = {letter: encode(value) for letter, value in values.items() if value is not None}
+        return [letter + len(data).to_bytes(_LENGTH_BYTES) + data for letter, data in records.items()]
 
     def read(self, chunk: bytes, at: int) -> int:
         """
@@ -298,7 +347,10 @@ class ComparisonTable:
         start = at + len(LETTER) + _LENGTH_BYTES
         stop = start + int.from_bytes(chunk[at + len(LETTER) : start])
         try:
-            self.is_stale, self._findings = _records.decode(chunk[start:stop])
+            if chunk.startswith(CODE_LETTER, at):
+                self.code = _codes.decode(chunk[start:stop])
+            else:
+                self.is_stale, self._findings = _records.decode(chunk[start:stop])
         except msgspec.DecodeError as error:
             # Before msgspec 0.21, this is no `ValueError`.
             raise ValueError(str(error)) from None
@@ -306,5 +358,5 @@ class ComparisonTable:
 
     def become(self, other: ComparisonTable) -> None:
         """Take over a table that was read from a snapshot."""
-        self._findings = other._findings
+        self._findings, self.code = other._findings, other.code
         self.is_stale = other.is_stale or other._findings is None

@@ -39,8 +39,8 @@ import msgspec
 from twisted.python.failure import Failure
 
 from txraft.errors import AnswerNotKept, Overloaded, SessionExpired, SessionShared
+from txraft.sessions.comparisons import CODE_LETTER, ComparisonTable
 from txraft.sessions.comparisons import LETTER as COMPARISONS
-from txraft.sessions.comparisons import ComparisonTable
 from txraft.sessions.results import (
     MAX_ANSWER_BYTES,
     NotKeepable,
@@ -395,7 +395,7 @@ class SessionTable:
             elif letter == LETTER:
                 change, at = UserChange.read(chunk, at)
                 self.users.apply(change)
-            elif letter == COMPARISONS:
+            elif letter in (COMPARISONS, CODE_LETTER):
                 at = self.comparisons.read(chunk, at)
             elif letter == _ANSWERED and session is not None:
                 sequence, length = _ANSWER.unpack_from(chunk, at + 1)

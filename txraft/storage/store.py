@@ -22,6 +22,7 @@ from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.formats import codec
 from txraft.seams import Identity, ILogStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
+from txraft.storage.clean_stop import note_served, take_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
 from txraft.storage.snapshots import SnapshotStore
@@ -110,6 +111,8 @@ class LogStore:
             if not must_exist:
                 refuse_if_barred(self._files, self._data_dir)
             recovered = self._recover(notes_machine=not must_exist)
+            if not must_exist:
+                recovered = attrs.evolve(recovered, served_index=take_served(self._files, self._syncs, self._data_dir))
         except BaseException:
             self._close_files()
             raise
@@ -307,6 +310,11 @@ class LogStore:
 
     def bar(self, reason: str) -> Deferred[None]:
         return self._writer.run(set_bar, self._files, self._syncs, self._data_dir, reason)
+
+    def note_served(self, index: int) -> Deferred[None]:
+        if self._wal is None or self._is_closing:
+            return fail(self._not_open())
+        return self._writer.run(note_served, self._files, self._syncs, self._data_dir, index)
 
     def _attempt(self, job: Callable[[WriteAheadLog], _Result], may_lack_space: bool = False) -> _Result:
         """

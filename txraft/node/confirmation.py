@@ -1,0 +1,101 @@
+"""
+Confirms a state that changed code has made, by the digest of a server whose state is beyond doubt.
+
+The server pauses at a check, digests its state, and looks ahead in its log for the reports on that check. It serves no
+clients anyway, so nobody waits. A server reports a digest only for a confirmed state. So each digest in a log can
+confirm another server, also years later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from enum import Enum
+
+import attrs
+
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.sessions.comparisons import Activate, Check, Entry, Findings, Report, decode, differing_parts
+
+_SCANNED_ENTRIES = 4096
+
+
+class Result(Enum):
+    """What a check says about an unconfirmed state."""
+
+    EQUAL = "equal"
+    DIFFERS = "differs"
+    INCOMPARABLE = "incomparable"
+    """The digests have different methods, or one of them has failed."""
+    NO_WITNESS = "no witness"
+    """No server with a confirmed state has reported."""
+
+
+@attrs.frozen
+class Confirmation:
+    """
+    The result of the check at `index`.
+
+    :ivar parts: the parts of the state that differ.
+    :ivar is_live: whether the server had caught up with the cluster then, and didn't replay an old check.
+    """
+
+    index: int = 0
+    result: Result = Result.NO_WITNESS
+    parts: tuple[str, ...] = ()
+    is_live: bool = False
+
+
+def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
+    """
+    Return whether to pause at the check that was just applied.
+
+    A server that replays needs only the last check that has a digest. It also takes the last one before other code
+    became active: later commands may call `uuid4()`, and then no later digest would be equal.
+    """
+    index, has_digest, is_last = findings.current.at.index, bool(findings.current.compared), True
+    for _, entry in unapplied(raft):
+        if isinstance(entry, Activate) and has_digest:
+            return True
+        is_last &= not isinstance(entry, Check)
+        if isinstance(entry, Report) and not entry.problem:
+            if entry.index > index:
+                return False
+            has_digest |= entry.index == index
+    return has_digest or is_last
+
+
+def confirm(
+    raft: Raft, findings: Findings, own: Report, witnesses: Collection[str], may_wait: bool
+) -> Confirmation | None:
+    """
+    Compare this server's digest with the reports in its log. Return None to wait for more of them.
+
+    :param witnesses: the servers that are up, and have a confirmed state.
+    """
+    later = [entry for _, entry in unapplied(raft)]
+    reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
+    reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
+    comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
+    if any(map(own.says_same, comparable)):
+        return Confirmation(own.index, Result.EQUAL)
+    awaited = {*witnesses} & {*findings.current.check.members} - {each.server_id for each in reports}
+    if awaited and may_wait and not any(isinstance(each, Check) for each in later):
+        return None
+    if comparable:
+        return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
+    return Confirmation(own.index, Result.INCOMPARABLE if _has_witness(reports, witnesses) else Result.NO_WITNESS)
+
+
+def _has_witness(reports: Iterable[Report], witnesses: Collection[str]) -> bool:
+    """Return whether another check would be of no more use. It would, if the witnesses have only missed this one."""
+    return any(not each.problem or (each.server_id in witnesses and not each.asks_again) for each in reports)
+
+
+def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
+    """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
+    log = raft.log
+    for first_index in range(raft.applied_index + 1, log.last_index + 1, _SCANNED_ENTRIES):
+        for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
+            if run.kind is EntryKind.CHECK:
+                yield from enumerate(map(decode, run.commands), run.first_index)

@@ -1,0 +1,65 @@
+"""What a server tells operators about changed code. `txraft.node.deployments` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from txraft.fingerprint import Code
+from txraft.sessions.comparisons import Activate
+
+_MAX_MODULES = 5
+_PAGE = "See docs/deploy.md."
+
+
+def changes(own: Code | None, active: Activate) -> str:
+    """Return the names of this server's modules that the active code lacks, in parentheses; empty if there are none."""
+    known = {*active.modules.values()}
+    names = [name for name, digest in own.modules.items() if digest not in known] if own else []
+    more = f" and {len(names) - _MAX_MODULES} more" if len(names) > _MAX_MODULES else ""
+    return f" (in {', '.join(names[:_MAX_MODULES])}{more})" if names else ""
+
+
+def standby(where: str) -> str:
+    return (
+        f"This server's code differs from the active code{where}, so it sends its clients to the leader. Finish the "
+        "deployment on the other servers, or undo it here."
+    )
+
+
+def confirming(where: str) -> str:
+    return (
+        f"The code has changed{where}. This server gives clients no results until another server has confirmed its "
+        "state, or its code is active."
+    )
+
+
+def difference(where: str, parts: Sequence[str], server_id: str, fingerprint: str) -> str:
+    return (
+        f"This server's changed code{where} gives another state than the active code, in {', '.join(parts)}. So it "
+        "gives clients no results. The data is safe on the servers with the old code: stop the deployment. To go back, "
+        "start the old code here. If this server was killed, start the old code once and stop it, and then deploy "
+        "again. If calls meet the change, guard it with `self.version`, or write a migration. To take the others' "
+        f"state and go on, run `raftctl rebuild {server_id}`, or start with {_flag(fingerprint)}. {_PAGE}"
+    )
+
+
+def refusal(where: str, parts: Sequence[str], fingerprint: str, is_alone: bool) -> str:
+    found = f"The result differs in {', '.join(parts)}" if parts else "Nothing confirms the result"
+    others = "" if is_alone else " Or start a server that has stopped cleanly."
+    return (
+        f"The code has changed{where}, and had to apply commands that the old code has acknowledged. {found}, so this "
+        f"server serves nothing. No data is lost. Start the old code once, and stop it with Ctrl-C or SIGTERM when it "
+        f"serves. Then start the new code.{others} To keep what the new code computes, although that can change "
+        f"acknowledged results, start with {_flag(fingerprint)}. {_PAGE}"
+    )
+
+
+def never_alike(server_ids: Sequence[str]) -> str:
+    return (
+        f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
+        f"nothing keeps a deployment from changing acknowledged results. {_PAGE}"
+    )
+
+
+def _flag(fingerprint: str) -> str:
+    return f"`--set accept_changed_code={fingerprint}`"

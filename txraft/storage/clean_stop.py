@@ -1,0 +1,36 @@
+"""
+The file `stopped`, which says how far a server had served clients when it stopped in order.
+
+Its log may have later entries. No client has seen their effect on this server, so changed code may apply them. See
+`txraft.node.deployments`. The file has the index in decimal digits, and a line feed. A start removes it.
+"""
+
+from __future__ import annotations
+
+import os
+
+from txraft.storage.files import IFileSystem, Syncs, closing_handle, unlink_if_there
+
+NAME = "stopped"
+
+_MAX_BYTES = 32
+
+
+def note_served(files: IFileSystem, syncs: Syncs, data_dir: str, index: int) -> None:
+    """Write the file durably."""
+    path = os.path.join(data_dir, NAME)
+    with closing_handle(files, files.create(path)) as handle:
+        files.pwrite(handle, 0, b"%d\n" % index)
+        syncs.file(handle)
+    syncs.directory_of(path)
+
+
+def take_served(files: IFileSystem, syncs: Syncs, data_dir: str) -> int | None:
+    """Return the index, and remove the file durably. None: there is no file, or a crash has cut it short."""
+    if NAME not in files.list_directory(data_dir):
+        return None
+    path = os.path.join(data_dir, NAME)
+    with closing_handle(files, files.open(path)) as handle:
+        text = files.pread(handle, 0, _MAX_BYTES)
+    unlink_if_there(files, syncs, path)
+    return int(text) if text.endswith(b"\n") and text[:-1].isdigit() else None
