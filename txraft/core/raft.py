@@ -145,6 +145,8 @@ class Raft:
     """The disk had no room for entries. This server writes none until `disk_has_room`, also if it leads."""
     all_know_checksums = False
     """See `allow_checksums`."""
+    unkept_index = 0
+    """Set by the owner: `compact` drops the entries up to here even if `log_keep_entries` would keep them."""
     apply_ns = 0
     """Set by the owner: how long the state machine has lately needed for a command, or 0. The leader is told."""
     readiness = Readiness.UNKNOWN
@@ -540,7 +542,8 @@ class Raft:
         Entries that other servers may need soon stay: see `log_keep_entries` and `SnapshotProgress.limit`. If
         `max_dropped_entries` were dropped, call this again in another turn.
         """
-        index = self._last_unkept(min(index, self.applied_index))
+        index = min(index, self.applied_index)
+        index = max(self._last_unkept(index), min(index, self.unkept_index))
         if isinstance(self.role, Leader):
             index = self.role.snapshots.limit(index)
         if index <= self.log.base_index:

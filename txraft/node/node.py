@@ -63,6 +63,7 @@ from txraft.node.log_lines import LogLines
 from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
+from txraft.node.migrations import Migrations
 from txraft.node.peer_versions import Upgrades
 from txraft.node.pending import OnlyHere, Proposals, Reads, Waiter
 from txraft.node.reason import Check, Reason
@@ -169,10 +170,11 @@ class RaftNode(Service):
         self.deployments = deployments = Deployments(
             server, state, self.replicas, self.snapshots, self.upgrades, self.end_reads
         )
+        self.migrations = Migrations(server, state, self.upgrades, self.snapshots, forker)
         self._stopping = Stopping(server, state, log_store, self.snapshots, deployments)
         self.snapshots.on_restored = self._restored
-        self.succession.preferred += [deployments.serving, deployments.confirmed, self.replicas.sources]
-        self.checks += [self.succession.reasons, deployments.reasons]
+        self.succession.preferred += deployments.serving, deployments.confirmed, self.replicas.sources
+        self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -377,7 +379,7 @@ class RaftNode(Service):
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
             return
-        if role.reconfiguration.transfer_to or self.succession.planned:
+        if role.reconfiguration.transfer_to or self.succession.planned or self.upgrades.holds_commands:
             return
         if self._server.holds_commands:
             if self._server.is_unconfirmed:
@@ -694,6 +696,7 @@ class RaftNode(Service):
             lambda: self._proposals.end(why, kept_index=0),
             lambda: self.end_reads(stopped),
             lambda: self.replicas.end(stopped),
+            self.migrations.stop,
             lambda: self._changes.end(why, stopped),
             lambda: self.belonging.end(stopped) if self.belonging else None,
         ):
@@ -751,7 +754,7 @@ class RaftNode(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            if not self.deployments.receive(sender, message.payload):
+            if not any(part.receive(sender, message.payload) for part in (self.deployments, self.migrations)):
                 self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)
@@ -774,6 +777,7 @@ class RaftNode(Service):
             check_timer(raft, self._state)
             self.replicas.tick(raft)
             self.deployments.tick(raft)
+            self.migrations.tick(raft)
             self.succession.tick(raft)
         except Exception as error:
             self.fail_with(error)
