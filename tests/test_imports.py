@@ -32,7 +32,7 @@ RULES = {
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.tcp": "net.addresses",
-    "node": "__version__ compat core errors interfaces seams sessions util",
+    "node": "__version__ compat core errors fingerprint interfaces seams sessions util",
     "node.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
     "frontend": "config.values core.levels errors interfaces net.addresses net.tcp node sessions",
@@ -52,7 +52,7 @@ RULES = {
     "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
     "typed util",
     "server.tap": "__version__ config errors server storage.writer util",
-    "server.assembly": "admin config errors frontend interfaces monitoring net node server storage",
+    "server.assembly": "admin config errors fingerprint frontend interfaces monitoring net node server storage",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {

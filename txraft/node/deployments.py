@@ -351,7 +351,7 @@ class Deployments:
         if not state.doubt_index or self._replicas.rebuild_index or self._replicas.holds_state:
             return ""
         leader = self._others(raft).get(raft.leader_id or "")
-        is_urgent = not state.is_foreign or self._replicas.is_snapshot_due or (leader is not None and leader.is_leaving)
+        is_urgent = not state.is_foreign or self._snapshots.is_due or (leader is not None and leader.is_leaving)
         if last.result is Result.DIFFERS:
             return "" if self._differs else "snapshot"
         if last.result is Result.INCOMPARABLE and (self._is_proven or not state.is_foreign):

@@ -133,7 +133,7 @@ class Upgrades:
         """Return whether the leader may append an entry of a migration. Its state must show all earlier ones."""
         raft = leader.raft
         is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
-        return is_current and leader.reconfiguration.transfer_to is None
+        return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
 
     def append_migration(self, leader: Leader, entry: bytes) -> None:
         """Append an entry that begins or ends a migration."""

@@ -87,7 +87,7 @@ class Replicas:
         self._rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
         self._snapshots = snapshots
-        snapshots.is_rebuilding = lambda: bool(self.rebuild_index or state.doubt_index)
+        snapshots.is_rebuilding = lambda: bool(self.rebuild_index)
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
         self._confirming: Confirmation | None = None
@@ -130,11 +130,6 @@ class Replicas:
     def holds_state(self) -> bool:
         """Whether the living state is being confirmed, or saved before a rebuild. Nothing may be applied then."""
         return self._confirming is not None or self._rebuilder.holds_state
-
-    @property
-    def is_snapshot_due(self) -> bool:
-        """Whether this server would take a snapshot if its state were confirmed."""
-        return self._snapshots.limit.bytes >= self._snapshots.taker.due_bytes()
 
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
@@ -197,7 +192,7 @@ class Replicas:
         self._server.arm_flush()
         if found.result is Result.EQUAL:
             self._state.confirm()
-            if self.is_snapshot_due:
+            if self._snapshots.is_due:
                 self._snapshots.take().addErrback(lambda _: None)
         else:
             parts = found.parts or msgspec.UNSET

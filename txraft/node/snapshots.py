@@ -149,6 +149,17 @@ class SnapshotKeeper:
         self._server.arm_flush()
 
     @property
+    def newest_index(self) -> int:
+        """The last entry of the newest snapshot; 0 if there is none."""
+        kept = self._store.kept()
+        return kept[0].meta.last_index if kept else 0
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the log after the newest snapshot is large enough for the next one."""
+        return self.limit.bytes >= self.taker.due_bytes()
+
+    @property
     def has_news(self) -> bool:
         """Whether there is a new snapshot, because of which the log can be compacted."""
         kept = self._store.kept()
@@ -227,6 +238,8 @@ class SnapshotKeeper:
         if self.is_rebuilding():
             # It would pass for the snapshot that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
+        if self._state.doubt_index:
+            raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
         return self.describe()
 
     def describe(self) -> SnapshotMeta:

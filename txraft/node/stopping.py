@@ -74,9 +74,9 @@ class Stopping:
         )
         # A snapshot that had begun earlier lacks the last entries.
         for _ in range(2):
-            if state.doubt_index or self._server.is_quarantined or state.changed_index <= self._newest_index():
-                return
             changed_index = state.changed_index
+            if state.doubt_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
+                return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:
                     return
@@ -85,9 +85,6 @@ class Stopping:
                 if not isinstance(error, Refusal) or self._server.live_raft() is not None:
                     _log.error("stopping without a snapshot; start with the same code next time: {why}", why=error)
                 return
-
-    def _newest_index(self) -> int:
-        return max((snapshot.meta.last_index for snapshot in self._store.snapshots.kept()), default=0)
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
         clock = self._server.clock
