@@ -136,6 +136,21 @@ def test_an_embedded_server_waits(engine, program, interface):
     engine.wait_for_line(container, "balance 20")
 
 
+@pytest.mark.long
+def test_a_server_waits_for_its_ipv4_address_if_ipv6_comes_first(engine):
+    container = host(engine, interface="vpn")
+    if engine.run(container, "sh", "-ec", f"{VPN_UP}; ip address add fd00::1/64 dev vpn nodad").returncode:
+        pytest.skip("no IPv6")
+    engine.start(container)
+    engine.wait_for_line(container, "listening on")
+    engine.stop(container)
+    engine.output(container, "sh", "-ec", f"ip address del {LATE}/24 dev vpn")
+    start_and_wait(engine, container)
+    assert "interface=vpn has no IPv4 address" in engine.log(container)
+    engine.output(container, "sh", "-ec", VPN_UP)
+    wait_until(lambda: engine.log(container).count(f"{LATE}:29922 for other servers") == 2, "the second start")
+
+
 def test_a_running_reactor_is_not_blocked(engine):
     program = SERVICE.replace("    server = ", "    await deferLater(reactor, 0)\n    server = ")
     container = host(engine, program.replace("import react", "import deferLater, react"), interface=LATE)

@@ -43,20 +43,26 @@ def make_store(
     )
 
 
+def stored_ids(config: Config) -> tuple[str, str]:
+    """Return the ids of the server and of the state machine that the data is of; empty if unknown. It only reads."""
+    files = ReadOnlyFiles()
+    try:
+        found = StateFile(files, Syncs(files, enabled=False), config.core_map_file).look()
+    except StorageError:
+        return "", ""  # Such as for another user than the server's. `raftctl verify` checks the data.
+    return ("", "") if found is None else (found[0].server_id, found[0].machine)
+
+
 def require_own_data(config: Config, machine: str) -> None:
     """
     Check that a server with this state machine could use the data. This changes nothing, and the server may be running.
 
     :raises ConfigError: the data is of another state machine.
     """
-    files = ReadOnlyFiles()
-    try:
-        found = StateFile(files, Syncs(files, enabled=False), config.core_map_file).look()
-    except StorageError:
-        return  # Such as for another user than the server's. `raftctl verify` checks the data.
-    if found is not None and is_other_machine(found[0].machine, machine):
+    _, stored = stored_ids(config)
+    if is_other_machine(stored, machine):
         raise ConfigError(
-            f"{config.data_dir} has data of the state machine {machine_name(found[0].machine)!r}, but the "
+            f"{config.data_dir} has data of the state machine {machine_name(stored)!r}, but the "
             f"configuration says {machine!r}. Set state_machine=module:Class, or give this server another data_dir",
             config.places.get("state_machine", config.file),
         )

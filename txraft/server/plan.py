@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 import attrs
 
 from txraft.config import report
+from txraft.config.disk import stored_ids
 from txraft.config.keys import Config
 from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
@@ -55,4 +56,22 @@ def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMac
             f"{path}: this file has no settings, so the server would wait for ever. For a cluster of one, add the line "
             "servers=127.0.0.1. `raftctl init` writes a file for several servers"
         )
+    _require_ipv4_as_before(config)
     return Plan(config, find(config.state_machine))
+
+
+def _require_ipv4_as_before(config: Config) -> None:
+    """
+    An interface such as eth0 often gets its IPv6 address first. Until DHCP answers, the server would have another id.
+
+    :raises LateAddress: the data is of a server with an IPv4 address, and the interface has only an IPv6 address.
+    """
+    name = config.texts.get("interface", "")
+    if ":" in name or ":" not in config.interface or "server_id" in config.places:
+        return
+    server_id, _ = stored_ids(config)
+    if server_id and not server_id.startswith("["):
+        raise LateAddress(
+            f"{config.places['interface']}: interface={name} has no IPv4 address, but the data is of the server "
+            f"{server_id}; bring its network up, or set server_id to that id if the server has moved"
+        )
