@@ -97,7 +97,7 @@ class Logins:
     def start(self) -> None:
         """Learn who the users are. Call this when the node runs."""
         self._retry = None
-        caught_up = self._node.read_many(())
+        caught_up = self._node.catch_up()
         caught_up.addCallbacks(self._caught_up, self._try_again)
 
     def _caught_up(self, _: object) -> None:
@@ -203,7 +203,7 @@ class Logins:
         known, user = self._users.get(name), await self._find(name, password)
         if user is None:
             # This server may have yet to learn of a new user or password.
-            await self._node.read_many(()).addErrback(lambda _: None)
+            await self._node.catch_up().addErrback(lambda _: None)
             user = await self._find(name, password) if self._users.get(name) != known else None
         if user is None:
             await deferLater(self._clock, max(0.0, deadline - self._clock.seconds()))

@@ -23,7 +23,7 @@ _ONLY_OWN = {"no_leader", "not_a_member"}
 _FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down", "replaying"}
 """These findings about a server are left out while the server is down."""
 
-_STILL_VOTES = {"no_leader", "diverged", "restoring", "replaying", "confirming", "code_differs", "past_unconfirmed"}
+_STILL_VOTES = {"no_leader", "diverged", "restoring", "replaying", "confirming", "code_differs"}
 """A server with these findings serves no clients, but it counts towards a majority."""
 
 _ADVICE = {

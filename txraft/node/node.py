@@ -429,23 +429,33 @@ class RaftNode(Service):
         """
         return self._read(requests, True, forward)
 
+    def catch_up(self) -> Deferred[Any]:
+        """
+        Fire when this server has applied every write that was acknowledged before this call. Fails like `read`.
+
+        This is for the table of users. It also works while the machine's state may give no results.
+        """
+        return self._read((), True, True, needs_state=False)
+
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
         """Do what `read` does, without a Deferred. See `submit`."""
         self._add_read((request,), len(request), False, waiter)
 
-    def _read(self, requests: Sequence[bytes], is_many: bool, forward: bool) -> Deferred[Any]:
+    def _read(self, requests: Sequence[bytes], is_many: bool, forward: bool, needs_state: bool = True) -> Deferred[Any]:
         waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
         try:
-            self._add_read(requests, max(map(len, requests), default=0), is_many, waiter)
+            self._add_read(requests, max(map(len, requests), default=0), is_many, waiter, needs_state)
         except Refusal as refusal:
             return fail(refusal)
         return waiter
 
-    def _add_read(self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter) -> None:
+    def _add_read(
+        self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter, needs_state: bool = True
+    ) -> None:
         limit = self.settings.max_pending_reads
         try:
             raft = self._server.running_raft(longest)
-            if self._server.is_quarantined or self._server.is_on_standby:
+            if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
                 raise self._refusal(raft)
             if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
                 raise self._server.not_leader(raft)
