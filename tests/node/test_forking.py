@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import socket
@@ -21,7 +22,7 @@ from zope.interface.verify import verifyObject
 
 from tests.support.processes import children
 from txraft.errors import ChildFailed
-from txraft.node.forking import Forker, IForker
+from txraft.node.forking import Forker, IForker, has_children
 
 reactor: Any = installed_reactor
 
@@ -63,6 +64,16 @@ class ForkerTests(TestCase):
         await done
         self.assertEqual(self.path.read_text(), "['before', 'child']")
         self.assertEqual(state, ["before", "after"])
+
+    async def test_a_fork_leaves_the_garbage_collector_as_it_was_and_the_child_has_none(self) -> None:
+        gc.freeze()
+        self.addCleanup(gc.unfreeze)
+        done = self.forker.run(lambda alive: b"on" if gc.isenabled() else b"off")
+        self.assertEqual((gc.get_freeze_count() > 0, gc.isenabled(), has_children()), (True, True, True))
+        self.assertEqual((await done, has_children()), (b"off", False))
+
+    async def test_a_long_result_arrives_whole_even_if_it_looks_like_signs_of_life(self) -> None:
+        self.assertEqual(await self.forker.run(lambda alive: b"." * 1_000_000), b"." * 1_000_000)
 
     async def test_the_exception_of_a_job_is_reported(self) -> None:
         def job(alive: Callable[[], None]) -> None:

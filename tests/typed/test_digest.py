@@ -27,7 +27,7 @@ import pytest
 from txraft import Machine, command
 from txraft.typed import digest as module
 from txraft.typed.calls import encode_call
-from txraft.typed.digest import METHOD, Fields, digest_of
+from txraft.typed.digest import METHOD, digest_of
 from txraft.typed.state_machine import TypedStateMachine
 
 
@@ -447,8 +447,7 @@ def shops(monkeypatch):
 
 
 def digests(replica):
-    fields = Fields(replica._schemas, replica._own)
-    return {name: digest_of(value, int, fields) for name, value in replica._state(replica._schemas).items()}
+    return replica.digest_method, replica.digest(int)
 
 
 def ordered(shops):

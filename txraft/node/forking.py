@@ -31,6 +31,13 @@ _REPORT_FD = 3
 _LENGTH_BYTES = 4
 _ALIVE, _DONE, _FAILED = b".", b"!", b"?"
 
+_running: set[int] = set()
+
+
+def has_children() -> bool:
+    """Return whether a job is running. Each child may need as much memory as this process."""
+    return bool(_running)
+
 
 class IForker(Interface):
     """Runs jobs in forked copies of this process."""
@@ -55,8 +62,9 @@ class Forker:
     def run(self, job: Job) -> Deferred[bytes | None]:
         reports, report_to = os.pipe()
         parent = os.getpid()
-        # The child's garbage collector skips all objects of now, so that their pages stay shared.
-        gc.freeze()
+        # The child collects no garbage: that would copy the pages of all objects, and run their finalizers.
+        collects = gc.isenabled()
+        gc.disable()
         # The parent's signal handlers must not run in the child, not even before the child has removed them.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
@@ -68,7 +76,8 @@ class Forker:
             return fail(ChildFailed(f"fork failed: {error.strerror}"))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            gc.unfreeze()
+            if collects:
+                gc.enable()
             os.close(report_to)
         return _Child(self._reactor, pid, reports, self._silence_s).done
 
@@ -91,7 +100,6 @@ def _be_child(job: Job, parent: int, report_to: int) -> NoReturn:
         for number in (signal.SIGHUP, signal.SIGUSR1):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
-        gc.disable()
 
         def alive() -> None:
             if os.getppid() != parent:
@@ -156,9 +164,10 @@ class _Child:
         self.done: Deferred[bytes | None] = Deferred(lambda _: self._kill("given up"))
         self._reactor = reactor
         self._pid = pid
+        _running.add(pid)
         self._reports = reports
         self._silence_s = silence_s
-        self._heard = b""
+        self._heard = bytearray()
         self._problem = ""
         os.set_blocking(reports, False)
         self._watchdog: IDelayedCall = reactor.callLater(silence_s, self._silent)
@@ -179,7 +188,7 @@ class _Child:
             self._ended()
             return
         # Signs of life come first. What follows them is the result.
-        self._heard = (self._heard + text).lstrip(_ALIVE)
+        self._heard += text if self._heard else text.lstrip(_ALIVE)
         if self._watchdog.active():
             self._watchdog.reset(self._silence_s)
 
@@ -205,6 +214,7 @@ class _Child:
     def _ended(self) -> None:
         if self._reports < 0:
             return
+        _running.discard(self._pid)
         self._reactor.removeReader(self)
         os.close(self._reports)
         self._reports = -1
@@ -223,9 +233,10 @@ class _Child:
             return
         if self.done.called:
             return
-        result = self._heard[len(_DONE) + _LENGTH_BYTES :]
-        if self._heard == _DONE + len(result).to_bytes(_LENGTH_BYTES) + result and not self._problem:
-            self.done.callback(result or None)
+        first = len(_DONE) + _LENGTH_BYTES
+        result = memoryview(self._heard)[first:]
+        if self._heard[:first] == _DONE + len(result).to_bytes(_LENGTH_BYTES) and not self._problem:
+            self.done.callback(bytes(result) or None)
             return
         said = self._heard[len(_FAILED) :].decode(errors="replace") if self._heard.startswith(_FAILED) else ""
         ending = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "it exited without a report"
