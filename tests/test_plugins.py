@@ -111,7 +111,7 @@ class PluginTests(SynchronousTestCase):
     def test_the_id_of_a_machine_has_the_version_if_the_plugin_has_one(self) -> None:
         self.install("acme_id", "acme")
         self.assertEqual(id_of(find_state_machine("acme")), "acme")
-        self.assertEqual(id_of(find_state_machine("kv")), "kv/3")
+        self.assertEqual(id_of(find_state_machine("kv")), "kv/4")
 
     def test_a_plugin_that_takes_no_text_gets_none(self) -> None:
         self.install("acme_text", "acme")

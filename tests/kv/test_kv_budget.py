@@ -14,13 +14,15 @@ from tests.support.kv import Client, Server, resp
 from tests.support.redis_replies import Reply, parse
 from txraft.frontend import ConnectionLimits
 from txraft.kv.store import interpreter
-from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, Budget
+from txraft.kv.store.budget import MAX_MEMORY, Budget
 from txraft.kv.store.capacity import hard_limit
 from txraft.kv.store.commands import Limits
-from txraft.kv.store.entries import Op, Query, pack_fields, pack_limit, pack_set, pack_transaction
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_limit, pack_max_steps, pack_set, pack_transaction
 from txraft.kv.store.machine import CORRUPT
 from txraft.sessions.users import User
 
+STEPS = 20_000_000
+"""As in version 3. The default takes six times as long to reach; test_kv_steps.py has that."""
 WORK, MEMORY = b"the limit of 20000000 steps of work", b"the limit of 64 MiB of memory"
 ENDLESS = ("EVAL", "while true do end", 0)
 READER = User("reader", may_write=False)
@@ -28,7 +30,9 @@ READER = User("reader", may_write=False)
 
 @pytest.fixture
 def server() -> Server:
-    return Server(limits=Limits(16384, 1 << 19), bounds=ConnectionLimits(1 << 21, 100_000, 1 << 22))
+    server = Server(limits=Limits(16384, 1 << 19), bounds=ConnectionLimits(1 << 21, 100_000, 1 << 22))
+    server.machine.apply(0, [pack_max_steps(STEPS)], 0)
+    return server
 
 
 def ask(server: Server, client: Client, data: bytes) -> bytes:
@@ -158,8 +162,10 @@ def test_a_script_pays_for_the_later_copies_of_what_it_writes(server: Server) ->
     assert server.machine.used_bytes < MAX_MEMORY
 
 
-def test_the_prices_of_version_3_never_change(server: Server) -> None:
+@pytest.mark.parametrize("version", [3, 4])
+def test_the_prices_of_version_3_never_change(server: Server, version: int) -> None:
     """Servers replay these entries. If this fails, the change needs a new version of the machine."""
+    server.machine._use_version(version)
     bodies = (
         "local s = ARGV[1] .. ('x'):rep(99):upper() local t = {[s] = s < 'y'} for k in pairs(t) do next(t) end",
         "ARGV[1]:match('^(%a-)b+$') ARGV[1]:gsub('.', '%0') pcall(error) table.sort({2, 1}) redis.sha1hex(1)",
@@ -176,7 +182,7 @@ def test_a_new_state_of_lua_is_freed_with_its_entry(server: Server, monkeypatch:
 
     def note(self: interpreter.Interpreter, budget: Budget) -> None:
         begin(self, budget)
-        assert budget.work > MAX_WORK // 2
+        assert budget.work > STEPS // 2
         made.append(weakref.ref(self._host))
 
     monkeypatch.setattr(interpreter.Interpreter, "__init__", note)

@@ -134,14 +134,14 @@ def test_keys_end_at_the_same_entry_during_and_after_an_upgrade() -> None:
         assert {version(node) for node in cluster.running()} == {1}
         cluster.crash(server_id)
         is_new[server_id] = True
-        cluster.servers[server_id].machine_id = "kv/3"
+        cluster.servers[server_id].machine_id = "kv/4"
         cluster.start(server_id)
         cluster.run(3)
         propose(cluster, pack_set(b"old", b"2"))
         if server_id == "s2":
             cluster.node("s2").take_snapshot()
             cluster.run(1)
-    assert cluster.run_until(lambda: {version(node) for node in cluster.running()} == {3}, 10)
+    assert cluster.run_until(lambda: {version(node) for node in cluster.running()} == {4}, 10)
     set_key(cluster, b"a", b"PX", b"700")
     cluster.run(0.7 - LATE_S)
     assert keys_of(cluster) == [2, 2, 2]

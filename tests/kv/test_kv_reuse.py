@@ -10,7 +10,7 @@ from bisect import bisect_left
 import pytest
 
 from txraft.kv.store import interpreter, reuse
-from txraft.kv.store.budget import MAX_WORK, Budget
+from txraft.kv.store.budget import WORK_OF_VERSION_3, Budget
 from txraft.kv.store.entries import Op, pack_fields
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.metering import metered
@@ -95,11 +95,11 @@ def entry(script: bytes, padding: int = 0) -> bytes:
     )
 
 
-def outcome(script: bytes, padding: int = 0, is_new: bool = False, work: int = MAX_WORK) -> tuple[object, ...]:
+def outcome(script: bytes, padding: int = 0, is_new: bool = False, work: int = WORK_OF_VERSION_3) -> tuple[object, ...]:
     """Return the work that is left, the result, and the state. The script begins with `padding` more instructions."""
     machine = new_machine()
     reuse._heavy.clear()
-    with Budget(work=work, has_many_scripts=is_new) as machine.budget:
+    with Budget(max_work=work, has_many_scripts=is_new) as machine.budget:
         results = machine.apply(2, [entry(script, padding)], 0)
     return machine.budget.reached or machine.budget.work, results, machine.snapshot()
 
@@ -108,7 +108,7 @@ def check_same(script: bytes) -> None:
     """Lua reports each 1,000th instruction. So find the padding at which one more instruction would show."""
     unpadded = outcome(script)
     assert unpadded == outcome(script, is_new=True), script
-    if isinstance(unpadded[0], bytes) or unpadded[0] < MAX_WORK - reuse.TRIAL_WORK:
+    if isinstance(unpadded[0], bytes) or unpadded[0] < WORK_OF_VERSION_3 - reuse.TRIAL_WORK:
         return
     edge = bisect_left(range(1001), True, key=lambda padding: outcome(script, padding)[0] != unpadded[0])
     for padding in (edge - 1, edge):

@@ -357,6 +357,7 @@ REPLICA = """
 from tests.kv.test_kv_scripts import HOSTILE, evaluate
 from tests.support.kv import Server
 server = Server()
+server.machine.max_steps = 20_000_000
 for source in HOSTILE.strip().split(chr(10)):
     print(source, evaluate(server, source.encode()))
 print(server.machine.snapshot())

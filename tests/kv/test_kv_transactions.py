@@ -147,19 +147,19 @@ class TransactionTests(SynchronousTestCase):
             # The upgrade counts from the next command on, also in the same call.
             self.assertEqual(each.apply(5, [newer[0], upgrade, newer[0]], 0), [CORRUPT, True, 1])
 
-    def test_the_commands_of_version_2_work_while_version_3_waits_for_a_member(self) -> None:
+    def test_the_commands_of_version_2_work_while_a_later_version_waits_for_a_member(self) -> None:
         machine = self.server.machine
-        machine.restore([machine.snapshot()[0].replace(b"kv 3", b"kv 2")])
+        machine.restore([machine.snapshot()[0].replace(b"kv 4", b"kv 2")])
         apply_one(machine, pack_set(b"a", b"1"))
-        self.assertEqual((machine.version, machine.upgrade), (2, bytes([Op.UPGRADE, 3])))
+        self.assertEqual((machine.version, machine.upgrade), (2, bytes([Op.UPGRADE, 4])))
         self.assertEqual(self.client.ask("HSET", "h", "b", "1"), b":1\r\n")
 
     def test_a_server_of_an_earlier_version_refuses_a_later_one(self) -> None:
         machine = KeyValueMachine()
-        with self.assertRaisesRegex(WrongVersion, "uses version 4 .* has version 3"):
-            apply_one(machine, bytes([Op.UPGRADE, 4]))
-        with self.assertRaisesRegex(WrongVersion, "uses version 4"):
-            machine.restore([machine.snapshot()[0].replace(b"kv 1", b"kv 4")])
+        with self.assertRaisesRegex(WrongVersion, "uses version 5 .* has version 4"):
+            apply_one(machine, bytes([Op.UPGRADE, 5]))
+        with self.assertRaisesRegex(WrongVersion, "uses version 5"):
+            machine.restore([machine.snapshot()[0].replace(b"kv 1", b"kv 5")])
 
 
 class MachineTests(SynchronousTestCase):

@@ -45,8 +45,18 @@ def test_locks_and_loaded_scripts_survive_the_leader(tmp_path: pathlib.Path) -> 
         assert pipeline.incr("counter").execute() == [b"5", 6]
 
 
+def has_lower_budget(client: redis.Redis) -> bool:
+    try:
+        client.eval("for i = 1, 6e6 do end", 0)
+    except redis.ResponseError as error:
+        return "limit of 5000000 steps" in str(error)
+    return False
+
+
 def test_careless_scripts_get_errors_and_all_servers_go_on(tmp_path: pathlib.Path) -> None:
-    servers = three_servers(tmp_path, "min_election_timeout=1500", "max_election_timeout=3000")
+    servers = three_servers(
+        tmp_path, "min_election_timeout=1500", "max_election_timeout=3000", "kv_max_script_steps=5000000"
+    )
     with contextlib.ExitStack() as stack:
         _, followers = start_all(servers, stack)
         clients = [
@@ -57,11 +67,12 @@ def test_careless_scripts_get_errors_and_all_servers_go_on(tmp_path: pathlib.Pat
             with pytest.raises(redis.ResponseError, match="too many results to unpack"):
                 evaluate("return unpack({}, 0, 2^31 - 1)", 0)
         client.eval("return redis.call('set', 'hash', redis.sha1hex(ARGV))", 0)
+        wait_until(lambda: has_lower_budget(client), "the leader has put its limit into the log")
         pipeline = client.pipeline()
         for _ in range(50):
             pipeline.eval("while true do redis.call('incr', 'rounds') for i = 1, 1e5 do end end", 0)
         *errors, last = pipeline.incr("after").execute(raise_on_error=False)
-        assert all("20000000 steps of work" in str(error) for error in errors)
+        assert all("limit of 5000000 steps of work" in str(error) for error in errors)
         assert last == 1
         read = "return redis.call('mget', 'hash', 'rounds')"
         expected = client.eval_ro(read, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import json
 import pathlib
@@ -12,8 +13,20 @@ import urllib.request
 from datetime import timedelta
 
 import pytest
+import redis
 
-from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, free_ports, run, started, terminate, wait_until
+from tests.support.processes import (
+    DEADLINE_S,
+    RAFTCTL,
+    ROOT,
+    TWISTD,
+    ask,
+    free_ports,
+    run,
+    started,
+    terminate,
+    wait_until,
+)
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
 from txraft.client import connect
 
@@ -192,3 +205,37 @@ def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack
     assert (caller.errors, caller.totals) == ([], [*range(1, len(caller.totals) + 1)])
     assert (machine.add(0), machine.mails.totals().put) == (len(caller.totals), len(caller.totals))
     assert machine.locks.token("report", "claim") == token == 1
+
+
+COUNTS = "for i = 1, 25000 do redis.call('incr', KEYS[1]) end"
+"""Too much for the budget of 0.3."""
+AT_THE_OLD_BUDGET = 22239
+
+
+def counted(stack, server):
+    """Return how far `COUNTS` comes."""
+    client = stack.enter_context(redis.Redis(port=server.client_port, socket_timeout=DEADLINE_S))
+    wait_until(lambda: ask(server.client_port, "del n").startswith("OK"), "the server takes writes")
+    with contextlib.suppress(redis.ResponseError):
+        client.eval(COUNTS, 1, "n")
+    return int(client.get("n"))
+
+
+@pytest.mark.parametrize("release", ["0.3"], indirect=True)
+def test_the_larger_budget_begins_when_the_last_member_has_left_0_3(tmp_path, stack, release):
+    """The old server can't campaign in time, so a new one leads the new cluster, and chooses its first version."""
+    servers = Servers(tmp_path, stack, release)
+    *new, old = servers.all
+    with (old.directory / "raft.conf").open("a") as file:
+        file.write("min_election_timeout=30000\nmax_election_timeout=60000\n")
+    servers.start_old(old)
+    for server in new:
+        servers.start_new(server)
+    assert [counted(stack, server) for server in (new[0], old)] == [AT_THE_OLD_BUDGET] * 2
+    servers.wait_until_equal()
+
+    terminate(old.process)
+    assert counted(stack, new[1]) == AT_THE_OLD_BUDGET, "a member that is down may come back with 0.3"
+    servers.start_new(old)
+    wait_until(lambda: counted(stack, old) == 25000, "version 4 begins")
+    servers.wait_until_equal()

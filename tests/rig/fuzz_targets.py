@@ -18,9 +18,11 @@ from txraft.errors import ProtocolError
 from txraft.formats.framing import frame
 from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline
 from txraft.kv.store import glob
+from txraft.kv.store.budget import WORK_OF_VERSION_3
 from txraft.kv.store.calls import CallRefused
 from txraft.kv.store.commands import COMMANDS, Kind, Limits, WrongRequest, find_command
 from txraft.kv.store.decimals import add_decimals
+from txraft.kv.store.entries import pack_max_steps
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
 from txraft.kv.store.versions import VERSION
@@ -115,6 +117,8 @@ def _new_machine() -> KeyValueMachine:
     machine = KeyValueMachine()
     assert machine.upgrade is not None
     machine.apply(1, [machine.upgrade], 0)
+    # A script at the default budget takes seconds, which the fuzzer would report as too slow.
+    machine.apply(1, [pack_max_steps(WORK_OF_VERSION_3)], 0)
     return machine
 
 

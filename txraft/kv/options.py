@@ -21,11 +21,13 @@ from txraft.frontend.options import (
     size,
     whole,
 )
+from txraft.kv.store.budget import MAX_WORK, MIN_WORK
 from txraft.kv.store.entries import MAX_OVERHEAD_BYTES
 from txraft.net.addresses import is_wildcard
 
 _STATE_SIZE = size(0)
 _LEAST_STATE_BYTES = 4096
+_STEPS = whole(MIN_WORK, MAX_WORK)
 
 
 def _parse_state_size(text: str) -> int | None:
@@ -35,6 +37,10 @@ def _parse_state_size(text: str) -> int | None:
     if 0 < number < _LEAST_STATE_BYTES:
         raise ValueError("is too small for any data; write the unit, such as 2 GiB, or 0 for no limit")
     return number
+
+
+def _parse_steps(text: str) -> int | None:
+    return _STEPS.parse(text) if text else None
 
 
 @attrs.frozen
@@ -98,6 +104,13 @@ class KeyValueOptions:
         "yes",
         "Whether this server's clients may use Lua scripts. Set it to no on all servers if no client needs them. A "
         "server always runs the scripts that are in the log.",
+    )
+    max_script_steps: int | None = key(
+        attrs.evolve(_STEPS, parse=_parse_steps),
+        "",
+        "How much work one script or transaction may do. A server answers nothing meanwhile, so lower it to keep "
+        "that short. A command in a script costs about 1000 steps. The leader's value counts for all servers. If it "
+        f"is empty, the cluster keeps its limit, which is {MAX_WORK} at first.",
     )
 
     @property

@@ -16,6 +16,7 @@ from txraft.errors import ConfigError
 from txraft.frontend import Host, Plugin
 from txraft.interfaces import ISimulatedPlugin, IStateMachine, ITextPlugin
 from txraft.kv.options import OPTIONS, parse_options
+from txraft.kv.store.budget import MAX_WORK, MIN_WORK
 from txraft.kv.store.entries import (
     Op,
     Query,
@@ -25,6 +26,7 @@ from txraft.kv.store.entries import (
     pack_increment,
     pack_keyed,
     pack_limit,
+    pack_max_steps,
     pack_scan,
     pack_set_expiring,
     pack_set_with,
@@ -78,11 +80,13 @@ class KeyValuePlugin(Plugin):
     def command(self, rng: random.Random) -> bytes:
         """Return a command of a random kind on one of a few keys; sometimes bytes that are no command."""
         key, value = _key(rng), _value(rng)
-        match rng.choices([*Op, None], (20, 20, 10, 10, 10, 15, 15, 1, 30, 5, 5, 0, 10, 1, 1))[0]:
+        match rng.choices([*Op, None], (20, 20, 10, 10, 10, 15, 15, 1, 30, 5, 5, 0, 10, 1, 1, 1))[0]:
             case Op.CALL:
                 return _call(rng)
             case Op.LIMIT:
                 return pack_limit(rng.choice((0, 0, 3000, 6000)))
+            case Op.MAX_STEPS:
+                return pack_max_steps(rng.choice((0, MIN_WORK, MAX_WORK)))
             case Op.WATCH:
                 return pack_fields(Op.WATCH, [key])
             case Op.TRANSACTION:

@@ -32,6 +32,8 @@ class Upgrades:
         self._server = server
         self._machine: Any = IVersionedMachine(machine, None)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
+        # A typed machine would append an upgrade for each new level. So a machine names the newest one that matters.
+        self._machine_levels = Level(getattr(self._machine, "newest_level", Level.V0_3)), Level.V0_3
         self.switching: Any = getattr(self._machine, "switching", None) if self._is_leveled else None
         self._migrating: tuple[Leader | None, int] = None, 0
         """The leadership that has appended the last entry of a migration, and that entry."""
@@ -105,8 +107,8 @@ class Upgrades:
             upgrade = None
         with_version = upgrade is not None
         if self._is_leveled and (with_version or self._machine.version_in_force):
-            # No later level has changed the format of a machine.
-            upgrade = self._machine.next_upgrade(Level.V0_3 if self.all_know(Level.V0_3) else Level.V0_2, with_version)
+            level = next(filter(self.all_know, self._machine_levels), Level.V0_2)
+            upgrade = self._machine.next_upgrade(level, with_version)
         self.is_settled &= upgrade is None
         if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
             return

@@ -25,7 +25,7 @@ def serve(host: Host, machine: KeyValueMachine, options: KeyValueOptions) -> Non
     limits = Limits(options.max_key_bytes, options.max_value_bytes)
     context = Context(host, machine, limits, port=options.port, allows_scripts=options.scripts)
     listen(context, options.connection_limits, options.interface, options.address)
-    Upkeep(host, machine, options.max_state_bytes).setServiceParent(host)
+    Upkeep(host, machine, options.max_state_bytes, options.max_script_steps).setServiceParent(host)
 
 
 def listen(context: Context, limits: ConnectionLimits, interface: str, address: str = "") -> ConnectionFactory:

@@ -1,4 +1,4 @@
-"""What the kv machine needs beside its clients' commands: its limit in the log, and time to free memory."""
+"""What the kv machine needs beside its clients' commands: its limits in the log, and time to free memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from txraft.errors import TxraftError
 from txraft.frontend import USUAL_WAIT_S, Host, Reason
-from txraft.kv.store.entries import pack_limit
+from txraft.kv.store.entries import pack_limit, pack_max_steps
 from txraft.kv.store.machine import KeyValueMachine
 
 INTERVAL_S = 0.1
@@ -19,12 +19,16 @@ class Upkeep(Service):
     Runs beside the port of the kv machine.
 
     :param max_bytes: `kv_max_state_bytes` of this server. None: the cluster keeps the limit that it has.
+    :param max_steps: the same for `kv_max_script_steps`.
     """
 
-    def __init__(self, host: Host, machine: KeyValueMachine, max_bytes: int | None) -> None:
+    def __init__(
+        self, host: Host, machine: KeyValueMachine, max_bytes: int | None, max_steps: int | None = None
+    ) -> None:
         self._host = host
         self._machine = machine
         self._max_bytes = max_bytes
+        self._max_steps = max_steps
         self._clock = host.reactor
         self._call: IDelayedCall | None = None
         self._is_proposing = False
@@ -42,21 +46,32 @@ class Upkeep(Service):
     def _work(self) -> None:
         # Without writes, nothing else frees deleted values.
         self._call = self._clock.callLater(0 if self._machine.free_slice() else INTERVAL_S, self._work)
-        if self._max_bytes is not None and self._differs() and self._host.is_leader and not self._is_proposing:
+        if (command := self._next_limit()) and self._host.is_leader and not self._is_proposing:
             self._is_proposing = True
             # After a refusal, the next round tries again.
-            proposed = self._host.propose(pack_limit(self._max_bytes), forward=False)
+            proposed = self._host.propose(command, forward=False)
             proposed.addErrback(lambda failure: failure.trap(TxraftError)).addBoth(self._proposed)
 
     def _proposed(self, outcome: object) -> object:
         self._is_proposing = False
         return outcome
 
-    def _differs(self) -> bool:
+    def _next_limit(self) -> bytes | None:
+        """Return a command that gives the cluster one of this server's limits, or None if it has both."""
+        if self._max_bytes is not None and self._bytes_differ():
+            return pack_limit(self._max_bytes)
+        if self._max_steps is not None and self._steps_differ():
+            return pack_max_steps(self._max_steps)
+        return None
+
+    def _bytes_differ(self) -> bool:
         return self._machine.version >= 3 and self._max_bytes not in (None, self._machine.max_bytes)
 
+    def _steps_differ(self) -> bool:
+        return self._machine.version >= 4 and self._max_steps not in (None, self._machine.max_steps)
+
     def reasons(self) -> list[Reason]:
-        """Return what an operator should know about the limit. See `Host.add_check`."""
+        """Return what an operator should know about the limits. See `Host.add_check`."""
         used, limit = self._machine.used_bytes, self._machine.max_bytes
         found = []
         if limit and 100 * used >= WARNING_PERCENT * limit:
@@ -66,10 +81,17 @@ class Upkeep(Service):
                 "data are refused with OOM. Delete keys, or raise the limit on all servers."
             )
             found.append(Reason("state_limit", sentence))
-        if self._differs():
-            sentence = (
-                f"This server has kv_max_state_bytes={self._max_bytes}, but the cluster uses {limit}. The leader's "
-                "value counts, so set the same on all servers."
-            )
-            found.append(Reason("state_limit_differs", sentence, grace_s=USUAL_WAIT_S))
+        if self._bytes_differ():
+            found.append(_differs("state_limit_differs", f"kv_max_state_bytes={self._max_bytes}", limit))
+        if self._steps_differ():
+            steps = self._machine.max_steps
+            found.append(_differs("script_limit_differs", f"kv_max_script_steps={self._max_steps}", steps))
         return found
+
+
+def _differs(code: str, setting: str, active: int) -> Reason:
+    sentence = (
+        f"This server has {setting}, but the cluster uses {active}. The leader's value counts, so set the same on all "
+        "servers."
+    )
+    return Reason(code, sentence, grace_s=USUAL_WAIT_S)

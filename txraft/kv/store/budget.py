@@ -3,8 +3,8 @@ The budget of one script or transaction: how much it may compute, store and retu
 
 All servers apply the same entry, so all must stop it at the same point. The budget therefore counts steps and bytes,
 never time. A *step* takes about as long as a simple instruction of Lua. `txraft.kv.store.costs` has the prices of
-commands, and `lua/limits.lua` those within Lua. Limits and prices are part of version 3 of the machine, and must never
-change.
+commands, and `lua/limits.lua` those within Lua. Limits and prices are part of a version of the machine, and must
+never change. Versions 3 and 4 have the same prices. Version 4 allows more steps, and `Op.MAX_STEPS` can lower that.
 
 A single command has no budget, because the size of the request and of the state bound what it costs.
 """
@@ -19,12 +19,15 @@ import attrs
 if TYPE_CHECKING:
     from txraft.kv.store.interpreter import Interpreter
 
-MAX_WORK = 20_000_000
+WORK_OF_VERSION_3 = 20_000_000
+MAX_WORK = 120_000_000
+"""Enough for the 60,000 calls that version 2 allowed, even of ZADD, which costs most."""
+MIN_WORK = 1_000_000
+"""The lowest value of `kv_max_script_steps`."""
 MAX_MEMORY = 64 * 1024 * 1024
 """How many bytes the writes may add to the state. The values of Lua may take as many again."""
 MAX_REPLIES = 256 * 1024 * 1024
 
-WORK_LIMIT = b"the limit of %d steps of work" % MAX_WORK
 MEMORY_LIMIT = b"the limit of %d MiB of memory" % (MAX_MEMORY >> 20)
 REPLIES_LIMIT = b"the limit of %d MiB of replies" % (MAX_REPLIES >> 20)
 
@@ -43,6 +46,7 @@ class Budget:
     What is left for one entry of the log, or for one query.
 
     :ivar is_query: the request isn't in the log, so it must change nothing.
+    :ivar max_work: how much `work` there was at first.
     :ivar reached: names the limit that was reached first. Empty: none was.
     :ivar copied_keys: keys whose values the plain writes of the transaction copy, `copies` times in all. These writes
         are paid for in advance. So a script that lets such a value grow pays for the larger copies.
@@ -50,7 +54,8 @@ class Budget:
     """
 
     is_query: bool = False
-    work: float = MAX_WORK
+    max_work: int = MAX_WORK
+    work: float = attrs.Factory(lambda self: self.max_work, takes_self=True)
     memory: int = MAX_MEMORY
     replies: int = MAX_REPLIES
     reached: bytes = b""
@@ -59,13 +64,18 @@ class Budget:
     has_many_scripts: bool = False
     interpreter: Interpreter | None = None
 
+    @property
+    def work_limit(self) -> bytes:
+        """Names the limit of work, as `reached` does."""
+        return b"the limit of %d steps of work" % self.max_work
+
     def charge(self, work: float, memory: int = 0, replies: int = 0) -> bool:
         """Subtract these costs. Return False if a limit is reached, now or since an earlier call."""
         self.work -= work
         self.memory -= memory
         self.replies -= replies
         if not self.reached and (self.work < 0 or self.memory < 0 or self.replies < 0):
-            self.reached = MEMORY_LIMIT if self.memory < 0 else REPLIES_LIMIT if self.replies < 0 else WORK_LIMIT
+            self.reached = MEMORY_LIMIT if self.memory < 0 else REPLIES_LIMIT if self.replies < 0 else self.work_limit
         return not self.reached
 
     def spend(self, work: float, memory: int = 0) -> None:

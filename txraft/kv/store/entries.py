@@ -43,6 +43,7 @@ class Op(IntEnum):
     UPGRADE = 12  # one byte: the version of the machine that is in force from now on
     SET_EXPIRING = 13  # key, rest = uint64, after how many ms the key expires, then the value
     LIMIT = 14  # uint64: `kv_max_state_bytes` from now on; 0 is no limit
+    MAX_STEPS = 15  # uint64: `kv_max_script_steps` from now on
 
 
 LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
@@ -191,10 +192,15 @@ def pack_limit(max_bytes: int) -> bytes:
 
 
 def unpack_limit(command: bytes) -> int:
-    """Return the limit of the state."""
+    """Return the limit of the state, or that of the steps."""
     if len(command) != 1 + _INDEX.size:
         raise CorruptCommand("a limit has 8 bytes")
     return int.from_bytes(command[1:])
+
+
+def pack_max_steps(steps: int) -> bytes:
+    """Return a command that sets the work of each later script or transaction. `unpack_limit` reads it."""
+    return bytes([Op.MAX_STEPS]) + _INDEX.pack(steps)
 
 
 def pack_scan(cursor: int, count: int, pattern: bytes, kind: bytes = b"") -> bytes:

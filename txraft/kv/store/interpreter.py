@@ -20,7 +20,7 @@ from itertools import chain, islice
 from typing import Any, Protocol
 from zlib import crc32
 
-from txraft.kv.store.budget import MAX_MEMORY, MAX_WORK, MEMORY_LIMIT, WORK_LIMIT, Budget, OverBudget
+from txraft.kv.store.budget import MAX_MEMORY, MEMORY_LIMIT, Budget, OverBudget
 from txraft.kv.store.lua_states import (
     NO_MEMORY,
     CLocale,
@@ -138,8 +138,10 @@ class Interpreter:
         if reason in ("allocation", NO_MEMORY) or isinstance(error, MemoryError):
             check_machine_memory(self._state, _MAX_STATE_BYTES)
             return MEMORY_LIMIT
-        limit = self._host.budget.reached or {"memory": MEMORY_LIMIT, "time": TIME_LIMIT}.get(reason, WORK_LIMIT)
-        return limit + _SIMILAR if limit == WORK_LIMIT and self._host.strings.work > MAX_WORK // 2 else limit
+        budget = self._host.budget
+        limit = budget.reached or {"memory": MEMORY_LIMIT, "time": TIME_LIMIT}.get(reason, budget.work_limit)
+        is_for_strings = limit == budget.work_limit and self._host.strings.work > budget.max_work // 2
+        return limit + _SIMILAR if is_for_strings else limit
 
 
 def _code_of(name: bytes) -> bytes:
@@ -214,7 +216,7 @@ class _Host:
         return (self.source,)
 
     def meter(self, source: bytes) -> tuple[bytes]:
-        rewritten = metered(source)
+        rewritten = metered(source, self.budget.max_work)
         self.budget.spend(rewritten.work)
         return (rewritten.source,)
 

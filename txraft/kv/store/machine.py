@@ -32,16 +32,16 @@ from zope.interface import alsoProvides, implementer
 
 from txraft.interfaces import (
     IComparedMachine,
+    ILeveledMachine,
     IPreparedRestore,
     ISlicedMachine,
     ISnapshotImage,
     IStateMachine,
     ITimedStateMachine,
-    IVersionedMachine,
     SnapshotWay,
 )
 from txraft.kv.store import expiry, hashes, objects, scripts, sets, sorted_sets, strings
-from txraft.kv.store.budget import Budget
+from txraft.kv.store.budget import MAX_WORK, MIN_WORK, Budget
 from txraft.kv.store.calls import Access, Call, CallRefused, Steps, begun, finish, matching
 from txraft.kv.store.capacity import ABORTED_OUT_OF_MEMORY, DEFAULT_MAX_BYTES, OUT_OF_MEMORY, hard_limit
 from txraft.kv.store.costs import COPYING, PRICED, Forecast, reply_cost, search_work
@@ -83,12 +83,12 @@ from txraft.kv.store.values import (
     parse_integer,
     type_name,
 )
-from txraft.kv.store.versions import VERSION, check_version
+from txraft.kv.store.versions import LEVEL, VERSION, check_version
 
 CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run the same version of txraft")
 
 
-_LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: max(Op)}
+_LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: Op.LIMIT, 4: max(Op)}
 
 
 def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
@@ -145,7 +145,7 @@ _SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
 _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
 
-@implementer(IStateMachine, ITimedStateMachine, IVersionedMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
+@implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
 class KeyValueMachine(Keyspace):
     """
     All keys and values, and the commands and queries on them.
@@ -158,6 +158,7 @@ class KeyValueMachine(Keyspace):
 
     snapshot_way = SnapshotWay.FORK
     digest_method = METHOD
+    newest_level = LEVEL
 
     def __init__(self) -> None:
         super().__init__()
@@ -193,6 +194,12 @@ class KeyValueMachine(Keyspace):
     def upgrade(self) -> bytes | None:
         return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
 
+    def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
+        """See `ILeveledMachine`. A new cluster doesn't wait, so it begins with version 3 if a member may run 0.3."""
+        if not with_version:
+            return None
+        return self.upgrade if self.version_in_force or level >= LEVEL else bytes([Op.UPGRADE, 3])
+
     def _upgrade(self, command: bytes) -> object:
         """
         Put a version in force.
@@ -208,6 +215,13 @@ class KeyValueMachine(Keyspace):
 
     def _limit(self, command: bytes) -> object:
         self.max_bytes = unpack_limit(command)
+        return True
+
+    def _limit_steps(self, command: bytes) -> object:
+        steps = unpack_limit(command)
+        if not MIN_WORK <= steps <= MAX_WORK:
+            return CORRUPT
+        self.max_steps = steps
         return True
 
     def metrics(self) -> dict[str, float]:
@@ -473,16 +487,16 @@ class KeyValueMachine(Keyspace):
                 return Aborted()
         if self.version < 3:
             return [self.carry_out(is_command, data) for is_command, data in requests]
-        return self._execute_all(requests, Budget())
+        return self._execute_all(requests, self.new_budget())
 
     def _transaction_query(self, request: bytes) -> object:
         watched, requests = unpack_transaction(request)
         if any(self._has_changed(key, index) for key, index in watched):
             return Aborted()
-        return self._execute_all(requests, Budget(is_query=True))
+        return self._execute_all(requests, self.new_budget(is_query=True))
 
     def _script_query(self, request: bytes) -> object:
-        results = self._execute_all([(True, request[1:])], Budget(is_query=True))
+        results = self._execute_all([(True, request[1:])], self.new_budget(is_query=True))
         return results[0] if isinstance(results, list) else results
 
     def _has_changed(self, key: bytes, index: int) -> bool:
@@ -620,7 +634,7 @@ class KeyValueMachine(Keyspace):
 
     def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
         clock, sources = attrs.evolve(self._clock), list(self.scripts.values())
-        others = other_parts(clock, self._deadlines.pairs(), sources, self.max_bytes)
+        others = other_parts(clock, self._deadlines.pairs(), sources, self.max_bytes, self.max_steps)
         return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:
@@ -636,7 +650,7 @@ class KeyValueMachine(Keyspace):
         self._use_version(restored.version)
         self.applied_index = restored.applied_index
         self._replace(restored.state, restored.deadlines, restored.used_bytes, self._order.take_sorted())
-        self.max_bytes = restored.max_bytes
+        self.max_bytes, self.max_steps = restored.max_bytes, restored.max_steps
         self._clock, self._watched = restored.clock, OrderedDict(restored.watched)
         self.scripts = restored.scripts
         # No image has the new collections.
@@ -659,6 +673,7 @@ class KeyValueMachine(Keyspace):
         Op.UPGRADE: _upgrade,
         Op.SET_EXPIRING: _set_expiring,
         Op.LIMIT: _limit,
+        Op.MAX_STEPS: _limit_steps,
     }
 
     _QUERIES: dict[int, Callable[[KeyValueMachine, bytes], object]] = {
@@ -677,6 +692,6 @@ class KeyValueMachine(Keyspace):
 
 
 _NOT_IN_OTHERS = {
-    True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT),
+    True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT, Op.MAX_STEPS),
     False: (Query.SCAN, Query.TRANSACTION, Query.SCRIPT),
 }

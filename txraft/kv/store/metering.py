@@ -76,16 +76,20 @@ class Metered(NamedTuple):
     spares_libraries: bool = False
 
 
-def metered(source: bytes) -> Metered:
-    """Return the rewritten script, for any bytes. Cost: linear, and at most about `MAX_WORK`."""
-    return _cached(source) if len(source) <= CACHED_BYTES else _metered(source)
+def metered(source: bytes, max_work: int = MAX_WORK) -> Metered:
+    """
+    Return the rewritten script, for any bytes. Cost: linear.
+
+    A long script is given up at about `max_work`. Then the result has no source, and more work than that.
+    """
+    return _cached(source) if len(source) <= CACHED_BYTES else _metered(source, max_work)
 
 
-def _metered(source: bytes) -> Metered:
+def _metered(source: bytes, max_work: int = MAX_WORK) -> Metered:
     work = _SCRIPT_WORK + _BYTE_WORK * len(source)
-    matches = list(islice(_TOKEN.finditer(source), max(MAX_WORK - work, 0) // _TOKEN_WORK + 1))
+    matches = list(islice(_TOKEN.finditer(source), max(max_work - work, 0) // _TOKEN_WORK + 1))
     work += _TOKEN_WORK * len(matches)
-    if work > MAX_WORK:
+    if work > max_work:
         return Metered(b"", work)
     rewriter = _Rewriter(source, [match for match in matches if not match[0].startswith(b"--")])
     # Lua's compiler walks through its list of jumps for each one that it adds.

@@ -270,7 +270,7 @@ def _has_old_rules(keys: Keyspace) -> bool:
 
 def _budget_of(keys: Keyspace) -> AbstractContextManager[Budget]:
     """Return the budget of the present transaction or query, or a new one for a script that is an entry."""
-    return Budget() if keys.budget is None else nullcontext(keys.budget)
+    return keys.new_budget() if keys.budget is None else nullcontext(keys.budget)
 
 
 def _interpreter_of(budget: Budget) -> Interpreter:

@@ -19,6 +19,7 @@ import attrs
 from zope.interface import implementer
 
 from txraft.interfaces import IRestoring
+from txraft.kv.store.budget import MAX_WORK
 from txraft.kv.store.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.store.deadlines import Clock, Deadlines
 from txraft.kv.store.entries import pack_fields, unpack_fields
@@ -54,6 +55,7 @@ class _Part(IntEnum):
     DEADLINES = 6  # each field: when a key ends as uint64, then the key
     SCRIPTS = 7  # the source of each script. The key is empty
     LIMIT = 8  # one field, `kv_max_state_bytes` as uint64. The key is empty
+    MAX_STEPS = 9  # the same for `kv_max_script_steps`, if it is below `MAX_WORK`
 
 
 _PART_FIELDS = 2000
@@ -86,14 +88,18 @@ def _packed(kind: _Part, items: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
         yield pack_fields(kind, fields)
 
 
-def other_parts(clock: Clock, deadlines: list[tuple[int, bytes]], scripts: list[bytes], limit: int) -> Iterator[bytes]:
-    """Generate the parts without a key. Version 1 has none, and version 2 has no limit of the state."""
+def other_parts(
+    clock: Clock, deadlines: list[tuple[int, bytes]], scripts: list[bytes], limit: int, max_steps: int
+) -> Iterator[bytes]:
+    """Generate the parts without a key. Version 1 has none, version 2 has no limits, and version 3 none of steps."""
     if clock.began_elapsed_ms:
         yield pack_fields(_Part.CLOCK, [_CLOCK.pack(*attrs.astuple(clock))])
     yield from _packed(_Part.DEADLINES, ((_NUMBER.pack(end_ms) + key,) for end_ms, key in deadlines))
     yield from _packed(_Part.SCRIPTS, zip(scripts))
     if limit:
         yield pack_fields(_Part.LIMIT, [_NUMBER.pack(limit)])
+    if max_steps != MAX_WORK:
+        yield pack_fields(_Part.MAX_STEPS, [_NUMBER.pack(max_steps)])
 
 
 def chunks_of(
@@ -148,6 +154,7 @@ class Restoring:
         self.applied_index = 0
         self.used_bytes = 0
         self.max_bytes = 0
+        self.max_steps = MAX_WORK
         self.state: dict[bytes, Any] = {}
         self.watched: dict[bytes, int] = {}
         self.clock = Clock()
@@ -202,6 +209,8 @@ class Restoring:
                     scored.put(field[_SCORE.size :], _SCORE.unpack_from(field)[0])
         elif kind == bytes([_Part.LIMIT]):
             self.max_bytes = _NUMBER.unpack(fields[0])[0]
+        elif kind == bytes([_Part.MAX_STEPS]):
+            self.max_steps = _NUMBER.unpack(fields[0])[0]
         elif kind == bytes([_Part.WATCHED]):
             self.watched[key] = _NUMBER.unpack(fields[0])[0]
         elif kind == bytes([_Part.CLOCK]):

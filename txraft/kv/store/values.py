@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
-from txraft.kv.store.budget import Budget
+from txraft.kv.store.budget import MAX_WORK, WORK_OF_VERSION_3, Budget
 from txraft.kv.store.containers import Collection, Container, Hash, PlainSet, SortedSet
 from txraft.kv.store.deadlines import Clock, Deadlines
 from txraft.kv.store.garbage import Garbage
@@ -166,6 +166,7 @@ class Keyspace:
 
     :ivar version: the version whose rules apply at this point of the log, see `txraft.kv.store.versions`.
     :ivar max_bytes: the limit for `used_bytes`, see `txraft.kv.store.capacity`. 0: there is none.
+    :ivar max_steps: the work that the budget of an entry has from version 4 on, see `txraft.kv.store.budget`.
     :ivar is_full: whether the present entry may add no more data.
     :ivar budget: that of the transaction or script query that is running. None at other times, and in version 2.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
@@ -179,6 +180,7 @@ class Keyspace:
         self._watched: OrderedDict[bytes, int] = OrderedDict()
         self.used_bytes = 0
         self.max_bytes = 0
+        self.max_steps = MAX_WORK
         self.is_full = False
         self.budget: Budget | None = None
         self._garbage = Garbage()
@@ -193,6 +195,10 @@ class Keyspace:
         self.now_ms = 0
         self.notify: Callable[[bytes, bytes], None] | None = None
         self.scripts: OrderedDict[bytes, bytes] = OrderedDict()
+
+    def new_budget(self, is_query: bool = False) -> Budget:
+        """Return the budget for a script or transaction at this point of the log."""
+        return Budget(is_query, self.max_steps if self.version >= 4 else WORK_OF_VERSION_3)
 
     @property
     def count(self) -> int:

@@ -10,14 +10,18 @@ Earlier entries keep the earlier rules: code that differs asks `Keyspace.version
 | 1 | 0.1 | strings |
 | 2 | 0.2 | hashes, sets, sorted sets, keys that expire, transactions, scripts |
 | 3 | 0.3 | limits for the state and an entry, commands with `since=3`, the range of numbers, SINTER's order |
+| 4 | 0.4 | six times the work for an entry, and `Op.MAX_STEPS` to lower it |
 """
 
 from __future__ import annotations
 
 from txraft.errors import WrongVersion
 
-VERSION = 3
+VERSION = 4
 """The newest version that this server knows."""
+
+LEVEL = 4
+"""The `txraft.core.levels.Level` of the first release with that version."""
 
 
 def check_version(version: int) -> None:

@@ -15,8 +15,9 @@ from zope.interface import Invalid
 from zope.interface.verify import verifyObject
 
 from txraft.config.plugins import find_state_machine, id_of
+from txraft.core.levels import Level
 from txraft.errors import ConfigError
-from txraft.interfaces import ISimulatedPlugin
+from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
 from txraft.node import RaftNode
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
@@ -140,9 +141,12 @@ class MachineWorkload:
         )
         applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
         # The node has proposed these.
-        applied.pop(getattr(self._build(), "upgrade", b""), None)
+        new = self._build()
+        applied.pop(getattr(new, "upgrade", b""), None)
         if isinstance(self._plugin, TypedPlugin):
             applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
+        elif ILeveledMachine.providedBy(new):
+            applied.pop(new.next_upgrade(Level.V0_2, True) or b"", None)
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
         check_restore(self._build, self.chronicle, random.Random(self._seed))
