@@ -47,7 +47,8 @@ MAX_PAUSE_S = 60.0
 MAX_LAG = 1000
 """A member that has more entries to apply isn't ready, since commands would wait for it."""
 MAX_FORKS = 3
-"""How often a server forks for one attempt, if its child is ended from outside."""
+REFORK_S = 5.0
+"""A server forks so often for one attempt, if its children die within this time."""
 
 
 class Attempt(Protocol):
@@ -372,7 +373,7 @@ class _Work:
     def __init__(self, server: LocalServer, state: State, forker: IForker | None, attempt: Attempt) -> None:
         self._server, self._state, self._forker, self._attempt = server, state, forker, attempt
         self.result = "", ""
-        self._forks = 0
+        self._forks, self._began = 0, server.clock.seconds()
         self._is_cancelled = False
         self._fork()
 
@@ -392,14 +393,11 @@ class _Work:
     def _failed(self, failure: Failure) -> None:
         if failure.check(CancelledError) or self._server.phase is not Phase.RUNNING:
             return
-        why = failure.getErrorMessage()
-        if "silent" in why:
-            self.result = "", f"the method took longer than snapshot_child_timeout ({why})"
-        elif self._forks < MAX_FORKS:
-            # A signal that stops the server may reach its child first.
+        if self._forks < MAX_FORKS and self._server.clock.seconds() < self._began + REFORK_S:
             self._fork()
-        else:
-            self.result = "", f"the process that ran it failed ({why}); it may need more memory"
+            return
+        needs = "It needs memory for the new state, and the method must end within snapshot_child_timeout"
+        self.result = "", f"its child process failed ({failure.getErrorMessage()}). {needs}"
 
     def _load(self, steps: Iterator[None]) -> None:
         clock = self._server.clock
