@@ -257,6 +257,17 @@ def test_a_member_that_has_no_snapshot_yet_still_needs_the_old_file():
     world.wait(lambda: "old_class_unused" in world.reasons())
 
 
+def test_a_server_that_has_yet_to_replay_its_log_does_not_let_the_old_file_go():
+    world = World()
+    for name in world.ids:
+        world.network.crash(name)
+    for name in world.ids[:2]:
+        world.deploy(name, NEW)
+    for _ in range(100):
+        assert "old_class_unused" not in [each.code for each in world.cluster.node("s1").reasons()]
+        world.run(0.01)
+
+
 class Depositor:
     """An old client that keeps depositing amounts of which the new class refuses some."""
 

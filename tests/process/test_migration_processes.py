@@ -113,7 +113,7 @@ def test_a_rolling_migration_under_load_keeps_deposits_locks_and_jobs(tmp_path, 
     assert cluster.new.locks.renew("report", token)
     assert cluster.new.mails.job_of("worker").payload == bank.Mail("ann", "hello")
     assert cluster.new.mails.finish(running.id, running.token)
-    with pytest.raises(UpgradePending, match="doesn't have this Bank.total"):
+    with pytest.raises(UpgradePending, match=r"doesn't have this Bank\.total"):
         cluster.old.total()
     cluster.wait_for("check", "equal")
     check_backups(cluster, 702_000 + 100 * len(results))
@@ -124,7 +124,8 @@ def check_backups(cluster, cents):
     cluster.raftctl("backup", "new.backup")
     assert txraft.load_backup(bank_v1.Bank, old).balances == {"ann": 5020}
     loaded = txraft.load_backup(bank.Bank, old)
-    assert (type(loaded), loaded.cents, loaded.deposit("ann", 1)) == (bank.Bank, {"ann": 502_000}, 5021)
+    assert (type(loaded), loaded.cents) == (bank.Bank, {"ann": 502_000})
+    assert loaded.deposit("ann", 1) == 5021
     assert txraft.load_backup(bank.Bank, new).total_cents() == cents
     for machine, path in ((bank_v1.Bank, new), (Locks, old)):
         with pytest.raises(WrongVersion, match=r"backup has the state of bank/\d"):

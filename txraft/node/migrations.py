@@ -85,7 +85,7 @@ class Switching(Protocol):
 
     @property
     def is_old(self) -> bool:
-        """Whether an old class runs the entries."""
+        """Whether an old class runs the entries, or may yet: the log has still to say which version is in force."""
 
     @property
     def may_begin(self) -> bool:
@@ -120,7 +120,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar asks: whether it has old classes. Then it needs the notes of the others, also of those that have none.
     :ivar is_ready: whether it could begin to migrate at once.
     :ivar index: the pending entry. `digest` and `problem` are those of its attempt.
-    :ivar clean_index: the last switch, if the member neither starts from nor sends anything that is older; else 0.
+    :ivar clean_index: the last switch, if the member neither starts from nor sends anything that is older; else -1.
     """
 
     offer: str = ""
@@ -129,7 +129,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     index: int = 0
     digest: str = ""
     problem: str = ""
-    clean_index: int = 0
+    clean_index: int = -1
 
 
 _decode = msgspec.msgpack.Decoder(Note).decode
@@ -211,7 +211,7 @@ class Migrations:
     def _own_note(self, raft: Raft, switching: Switching) -> Note:
         is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.can_serve
         is_clean = not switching.is_old and raft.log.base_index >= switching.switched_index
-        clean_index = switching.switched_index if is_clean else 0
+        clean_index = switching.switched_index if is_clean else -1
         digest, problem = self._work.result if self._work is not None else ("", "")
         return Note(
             switching.offer, bool(switching.old_files), is_ready, self._pending[0], digest, problem, clean_index
@@ -250,7 +250,7 @@ class Migrations:
 
     def _needing(self, raft: Raft, switching: Switching) -> list[str]:
         members = self._members(raft).items()
-        return [name for name, note in members if (note.clean_index if note else 0) < switching.switched_index]
+        return [name for name, note in members if (note.clean_index if note else -1) < switching.switched_index]
 
     # -- the leader
 
@@ -323,7 +323,7 @@ class Migrations:
             yield self._why_not_begun(raft, switching)
         elif self._is_done(raft, switching):
             yield Reason("old_class_unused", _can_go(switching), grace_s=math.inf)
-        elif switching.old_files and not switching.is_old:
+        elif switching.old_files and switching.switched_index and not switching.is_old:
             names = ", ".join(self._needing(raft, switching))
             sentence = f"Keep {switching.old_files} until {names} has taken a snapshot after the migration."
             yield Reason("old_class_needed", sentence, grace_s=math.inf)

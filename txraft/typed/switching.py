@@ -134,7 +134,7 @@ class Switching:
 
     @property
     def is_old(self) -> bool:
-        return bool(self._replica.running_class != self._lineage.newest)
+        return self._replica.in_force is None or self._replica.running_class != self._lineage.newest
 
     @property
     def may_begin(self) -> bool:
