@@ -271,7 +271,7 @@ class SnapshotKeeper:
     def keep_nothing_before(self, index: int) -> None:
         """Drop the entries up to `index` as soon as a snapshot includes them, whatever `log_keep_entries` says."""
         assert self._server.raft is not None
-        self._server.raft.unkept_index, self._compacted = index, ()  # type: ignore[attr-defined,unused-ignore]
+        self._server.raft.unkept_index, self._compacted = index, ()
         self._wake()
 
     def restore_files(self) -> Deferred[None]:
