@@ -225,6 +225,13 @@ class Config:
         "While a server receives a snapshot, the leader keeps the log that this server needs next, up to this size. "
         "Raise it if a slow server needs one snapshot after another.",
     )
+    gc_freeze: bool | None = key(
+        YES_NO,
+        None,
+        "yes: keep Python's garbage collector away from old objects, so that it doesn't pause a server with a large "
+        "state. This applies to the whole process. So the default is yes for a server in a process of its own, and no "
+        "for one that is embedded in your program.",
+    )
     min_election_timeout: int = key(
         MILLISECONDS,
         "150",
