@@ -14,7 +14,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from txraft.core.leader import Leader
 from txraft.errors import Refusal, StorageError
 from txraft.node.deployments import Deployments
 from txraft.node.local_server import LocalServer
@@ -65,10 +64,10 @@ class Stopping:
             return
         self._deployments.is_leaving = True
         await self.note_served()
+        if len(raft.membership.members) > 1:
+            # If all servers stop at once, a heartbeat must still tell each of them what is committed.
+            await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)
         last_index = raft.log.last_index
-        if isinstance(raft.role, Leader) and raft.role.progress:
-            # Followers that stop now, too, learn from the next heartbeat what is committed.
-            await self._until(bool, settings.heartbeat_rate / 1000 + settings.tick_s)
         await self._until(
             lambda: raft.applied_index >= last_index or not state.is_trusted, settings.max_election_timeout / 1000
         )

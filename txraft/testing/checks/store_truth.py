@@ -124,8 +124,13 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
             len(node.sessions) or node.sessions.users.is_used or findings or self._record.tables
         ):
             self._sessions_index = raft.applied_index
-            alarms = findings.alarms if findings is not None and self._record.skews is None else None
-            self._record.require(not alarms, "the comparison of replicas has raised an alarm", alarms)
+            alarms = findings.alarms if findings is not None and self._record.skews is None else {}
+            # A rebuild after a deployment has an alarm, too, but that names no part that differs.
+            self._record.require(
+                not any(alarm.parts for alarm in alarms.values()),
+                "the comparison of replicas has raised an alarm",
+                alarms,
+            )
             # Don't take an image here: after that, sessions are copied on change, and bugs of changing them wouldn't
             # show.
             self._record.require_table(raft.applied_index, node.sessions.chunks(), self._server.server_id)

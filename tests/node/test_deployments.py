@@ -1,0 +1,325 @@
+"""Changed code meets a simulated cluster."""
+
+import pytest
+
+from tests.support.seeds import seeds
+from tests.support.simulated_deployments import World, show_code
+from tests.support.tills import capped, first, guarded, renamed
+from txraft.core.change import Change
+from txraft.errors import CheckRefused, SnapshotRefused, WrongVersion
+from txraft.fingerprint import code_of
+from txraft.testing.checks.machine_truth import Witness
+from txraft.testing.world import server as simulated
+
+ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
+
+
+@pytest.fixture(autouse=True)
+def visible_code(request, monkeypatch):
+    show_code(monkeypatch)
+    if "seed" not in request.fixturenames:
+        monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def with_a_past(**settings):
+    world = World(**settings)
+    assert [world.sell(20), world.sell(5000)] == [20, 5020]
+    return world
+
+
+def restart(world, names, code, **settings):
+    for name in names:
+        world.start(name, code, **settings)
+
+
+def snapshots_received(world):
+    return sum(node.snapshots.status().received for node in world.cluster.running())
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_changed_code_replays_nothing_after_a_clean_stop(size):
+    world = with_a_past(size=size)
+    world.stop(*world.ids)
+    restart(world, world.ids, capped)
+    assert world.sell(5000) == 6020
+    world.check(capped)
+    assert snapshots_received(world) == 0
+
+
+def test_a_stop_without_news_takes_no_snapshot():
+    world = with_a_past(size=1)
+    for _ in range(3):
+        world.stop("s1")
+        world.start("s1")
+        world.run(3)
+    assert len(world.node("s1")._store.snapshots.kept()) == 1
+
+
+def test_a_timer_that_came_due_during_the_stop_is_left_to_the_new_code():
+    world = with_a_past(size=1)
+    world.sell(7)
+    world.run(0.9)
+    world.stop("s1")
+    world.start("s1", capped)
+    world.run(2)
+    assert world.sell(1) == 5029
+
+
+def test_entries_that_no_server_has_applied_are_left_to_the_new_code():
+    world = with_a_past()
+    leader = world.cluster.elect().raft.server_id
+    client = world.client([leader])
+    world.begin_sale(client, 1)
+    world.run(1)
+    others = [name for name in world.ids if name != leader]
+    world.stop(*others)
+    world.begin_sale(client, 5000)
+    world.run(0.05)
+    world.stop(leader)
+    world.network.unreachable = {*world.ids}
+    restart(world, [leader, others[0]], capped)
+    world.wait(lambda: "past_unconfirmed" in world.reasons(leader))
+    world.start(others[1], capped)
+    world.wait(lambda: world.all_serve(capped))
+    assert world.cluster.servers[leader].machine.machine.total == 6021
+
+
+def test_a_single_server_refuses_changed_code_after_a_crash_and_keeps_its_data():
+    world = with_a_past(size=1)
+    world.run(3)
+    world.kill("s1")
+    world.start("s1", capped)
+    world.wait(lambda: world.node("s1").failure)
+    failure = world.node("s1").failure
+    assert isinstance(failure, WrongVersion) and "The result differs in receipts, total" in str(failure)
+    assert "(in tests.support.tills.capped)" in str(failure)
+    world.kill("s1")
+    world.start("s1", first)
+    world.check(first)
+
+
+def test_a_single_server_confirms_harmless_code_by_its_own_digest():
+    world = World(size=1)
+    world.sell(20)
+    world.run(3)
+    world.kill("s1")
+    world.start("s1", capped)
+    world.check(capped)
+
+
+def test_a_crash_forgets_the_clean_stop_before_it():
+    world = World(size=1)
+    world.sell(20)
+    world.stop("s1")
+    world.start("s1")
+    world.sell(5000)
+    world.kill("s1")
+    world.start("s1", capped)
+    world.wait(lambda: world.node("s1").failure)
+
+
+def test_after_a_crash_of_all_no_server_serves_or_takes_a_snapshot_until_the_operator_decides():
+    world = with_a_past()
+    world.kill(*world.ids)
+    restart(world, world.ids, capped)
+    number = world.begin_sale(world.client(), 1)
+    world.run(20)
+    assert number not in world.told
+    for name in world.ids:
+        assert [*world.reasons(name)] == ["past_unconfirmed"]
+        refusals = []
+        world.node(name).take_snapshot().addErrback(refusals.append)
+        assert refusals[0].check(SnapshotRefused)
+    world.stop("s3")
+    world.start("s3", **ACCEPT_CAPPED)
+    world.wait(lambda: number in world.told and world.all_serve(capped))
+    assert world.told[number] == 1021
+
+
+def test_the_override_takes_a_confirmed_state_if_a_server_has_one():
+    world = with_a_past()
+    world.run(1)
+    world.kill("s1", "s2")
+    world.stop("s3")
+    restart(world, world.ids, capped, **ACCEPT_CAPPED)
+    world.check(capped)
+
+
+def test_one_clean_stop_is_enough_for_the_servers_that_crashed():
+    world = with_a_past()
+    world.run(1)
+    world.kill("s1", "s2")
+    world.stop("s3")
+    restart(world, world.ids, capped)
+    world.check(capped)
+    assert snapshots_received(world) == 2
+
+
+@pytest.mark.parametrize(("code", "amounts"), [(capped, [1, 7]), (guarded, [7, 5000]), (renamed, [7, 5000])])
+def test_a_rolling_upgrade_under_load_serves_all_the_time(code, amounts):
+    world = with_a_past()
+    world.keep_selling(amounts)
+    for name in world.ids:
+        world.stop(name)
+        world.goes_on(2)
+        world.start(name, code)
+        world.wait(lambda: world.is_ready(name), 5)  # noqa: B023
+    world.check(code)
+    assert snapshots_received(world) == 0
+
+
+def test_a_rollout_waits_for_a_check_after_the_start():
+    world = with_a_past(check_percent=0)
+    world.stop("s1")
+    world.sell(5000)
+    world.start("s1", capped)
+    world.wait(lambda: world.is_ready("s1") or "code_differs" in world.reasons("s1"), 3)
+    assert not world.is_ready("s1")
+
+
+def test_a_minority_with_the_active_code_leads_and_is_right():
+    world = with_a_past()
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+    assert world.sell(5000, "s1") == 10_020
+    world.wait(lambda: all("code_differs" in world.reasons(name) for name in ("s1", "s2")))
+    world.node("s3").transfer_leadership("s1").addErrback(lambda _: None)
+    world.run(3)
+    assert world.sell(5000, "s2") == 15_020
+    assert world.cluster.elect() is world.node("s3")
+    comparison = world.node("s3").status().comparison
+    assert (comparison.result, comparison.differing, comparison.quarantined) == ("differs", ("s1", "s2"), ())
+    refusals = []
+    world.node("s3").replicas.rebuild("s1", keep=True, force=True).addErrback(refusals.append)
+    assert refusals[0].check(CheckRefused)
+    for name in ("s1", "s2"):
+        world.deploy(name, first)
+    world.check(first)
+
+
+def test_a_server_on_standby_does_not_keep_the_leadership_while_one_with_the_active_code_is_up():
+    world = with_a_past()
+    world.deploy("s1", capped)
+    world.cluster.elect().transfer_leadership("s1").addErrback(lambda _: None)
+    world.run(3)
+    assert world.sell(5000) == 10_020
+
+
+def test_the_loss_of_the_last_server_with_the_active_code_stops_the_cluster_until_it_is_back():
+    world = with_a_past()
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+    world.sell(5000)
+    world.kill("s3")
+    number = world.begin_sale(world.client(), 1)
+    world.run(10)
+    assert number not in world.told and "past_unconfirmed" in world.reasons("s1")
+    world.start("s3")
+    world.wait(lambda: number in world.told)
+    world.stop("s3")
+    world.start("s3", capped)
+    world.check(capped)
+
+
+def test_a_server_on_standby_keeps_its_log_short():
+    world = World(snapshot_log_bytes=20_000, check_percent=0)
+    world.deploy("s1", capped)
+    world.keep_selling([1])
+    world.wait(lambda: world.node("s1").snapshots.status().taking.taken >= 2)
+    assert snapshots_received(world) == 0
+
+
+def test_a_new_member_does_not_keep_its_replay_of_the_old_codes_entries():
+    world = with_a_past(passive=1, log_keep_entries=1000)
+    for name in world.ids:
+        world.deploy(name, capped)
+    world.start("s4", capped)
+    world.cluster.elect().change_membership(Change(voters=("s4",)))
+    world.check(capped)
+    assert world.node("s4").snapshots.status().received == 1
+
+
+def test_servers_with_another_kind_of_digest_take_a_snapshot_from_the_last_old_one(monkeypatch):
+    monkeypatch.setattr(Witness, "digest_method", property(lambda witness: witness.code.fingerprint))
+    world = with_a_past()
+    world.keep_selling([1])
+    for name in world.ids:
+        world.stop(name)
+        world.goes_on(3)
+        world.start(name, capped)
+        world.wait(lambda: world.is_ready(name))  # noqa: B023
+    world.check(capped)
+
+
+def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(monkeypatch):
+    world = with_a_past()
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+        world.cluster.servers[name].snapshot_seconds = lambda: 1000
+    world.sell(1)
+    world.stop("s3")
+    world.sell(1)
+    world.run(3)
+    world.kill("s1", "s2")
+    monkeypatch.setattr(capped, "min", max, raising=False)
+    world.cluster.record.require_table = lambda *facts: None
+    for name in ("s1", "s2"):
+        world.cluster.servers[name].snapshot_seconds = lambda: 0
+        world.start(name)
+    assert world.sell(1000) == 7021
+
+
+def test_no_code_is_active_while_each_host_has_its_own():
+    class Mixed(World):
+        def start(self, name, code=None):
+            super().start(name, capped if name == "s1" else first)
+
+        def active(self, name):
+            return not super().active(name)
+
+    world = Mixed()
+    world.run(3)
+    assert [world.sell(1, name) for name in world.ids] == [1, 2, 3]
+    assert (
+        not world.node("s1").sessions.comparisons.code
+        and "s2, s3 differs" in world.reasons("s1")["changed_code"].sentence
+    )
+
+
+def follow_the_advice(world, codes):
+    """Start each code on all servers in turn, until one of them serves."""
+    for code in codes * 2:
+        world.kill(*world.up())
+        restart(world, world.ids, code)
+        if world.cluster.run_until(lambda: any(map(world.serves, world.ids)) and world.all_serve(code), 15):  # noqa: B023
+            return
+    pytest.fail("no code can serve")
+
+
+@pytest.mark.parametrize("seed", seeds(3, 120))
+def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults(seed):
+    world = World(seed, snapshot_log_bytes=[4000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2])
+    rng, amounts = world.rng, [1, 7]
+    last = [capped, guarded, renamed][seed % 3]
+    world.keep_selling(amounts, pause_s=rng.choice([0.3, 1]))
+    for _ in range(12):
+        up = world.up()
+        some = rng.sample(up, rng.choice([1, 1, 1, 2, 3])) if len(up) == 3 else up[:1] * rng.randrange(2)
+        amounts[2:] = rng.choice([[], [], [5000]])
+        rng.choice([world.stop, world.stop, world.kill])(*some)
+        world.run(rng.choice([0, 0.3, 2]))
+        for name in world.ids:
+            if name in world.up() and world.node(name).failure:
+                assert isinstance(world.node(name).failure, WrongVersion)
+                world.kill(name)
+            if name not in world.up() and rng.random() < 0.9:
+                world.start(name, rng.choice([first, last, last]))
+        if rng.random() < 0.2:
+            world.cluster.network.partition(*[[name := rng.choice(world.ids)], [*{*world.ids} - {name}]])
+        world.run(rng.choice([0.1, 1, 4]))
+        world.cluster.network.heal()
+    follow_the_advice(world, [last, first])
+    world.stop(*world.ids)
+    restart(world, world.ids, last)
+    amounts.clear()
+    world.check(last)

@@ -1,0 +1,165 @@
+"""A simulated cluster whose servers run different code. It judges by what clients were told."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+from tests.support.simulated_clients import Network
+from tests.support.tills import first
+from txraft.client.driver import result_of
+from txraft.config.plugins import id_of
+from txraft.fingerprint import code_of
+from txraft.testing.checks.machine_truth import Witness
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
+
+SELL = first.Till.sell
+
+
+def show_code(monkeypatch):
+    """Let nodes see the code of their machines. The simulation's usual checks know only one code."""
+    monkeypatch.setattr(Witness, "code", property(lambda witness: witness._machine.code), raising=False)
+
+
+class World:
+    """
+    Servers that begin with the first code.
+
+    :ivar told: the result of each acknowledged sale, by its number.
+    :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
+    """
+
+    def __init__(self, seed=0, size=3, passive=0, **settings):
+        self.codes, self.told, self.snapshots = {}, {}, []
+        self.rng, self._numbers = random.Random(seed), itertools.count()
+        self.cluster = Cluster(
+            seed, size, machine_of=lambda name: TypedStateMachine(self.codes[name].Till), passive=passive, **settings
+        )
+        self.ids, self.run, self.node = self.cluster.founders, self.cluster.run, self.cluster.node
+        # An unconfirmed state may differ from any replay. `check` judges snapshots and the final state instead.
+        self.cluster.record.note_state = lambda position, chunks: True
+        self.cluster.record.is_replayed = lambda position, chunks: self.snapshots.append(chunks) or True
+        same_table = self.cluster.record.require_table
+        self.cluster.record.require_table = lambda *facts: self.node(facts[-1])._state.doubt_index or same_table(*facts)
+        self.cluster.record.compares = True
+        self.network = Network(self.cluster, seed)
+        for name in self.ids:
+            self.start(name, first)
+        self.wait(lambda: all(self.serves(name) and self.active(name) for name in self.ids))
+
+    # -- operators
+
+    def start(self, name, code=None, **settings):
+        self.codes[name] = code or self.codes[name]
+        self.cluster.servers[name].machine_id = id_of(TypedPlugin(self.codes[name].Till))
+        usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
+        self.cluster.start(name)
+        self.cluster._settings = usual
+
+    def kill(self, *names):
+        for name in names:
+            self.network.crash(name)
+
+    def stop(self, *names):
+        """Stop these servers at once, as SIGTERM does."""
+        going = {*names}
+
+        def end(_, name):
+            self.cluster.clock.callLater(0, lambda: (self.kill(name), going.remove(name)))
+
+        for name in names:
+            node = self.node(name)
+            node.leave().addCallback(lambda _, node=node: node.stopService()).addCallback(end, name)
+        self.wait(lambda: not going, 30)
+
+    def deploy(self, name, code):
+        self.stop(name)
+        self.start(name, code)
+        self.wait(lambda: self.is_ready(name))
+
+    # -- looking
+
+    def wait(self, condition, seconds=60):
+        assert self.cluster.run_until(lambda: bool(condition()), seconds), {
+            node.raft.server_id: node.status().waiting_for for node in self.cluster.running()
+        }
+
+    def up(self):
+        return [name for name, server in self.cluster.servers.items() if server.node is not None]
+
+    def active(self, name):
+        code = self.node(name).sessions.comparisons.code
+        return code and code.fingerprint
+
+    def serves(self, name):
+        node = self.node(name)
+        return node.raft.leader_id is not None and node._server.can_serve and not node._server.is_on_standby
+
+    def reasons(self, name):
+        return {reason.code: reason for reason in self.node(name).deployments.reasons()}
+
+    def is_ready(self, name):
+        node = self.node(name)
+        is_caught_up = node.raft.leader_id is not None and not node._server.is_replaying
+        return (
+            is_caught_up
+            and not node.replicas.is_quarantined
+            and not any(reason.is_out for reason in self.reasons(name).values())
+        )
+
+    def all_serve(self, code):
+        wanted = code_of(code.Till).fingerprint
+        return all(self.serves(name) and self.active(name) == wanted for name in self.up())
+
+    # -- clients
+
+    def client(self, names=None, timeout_s=60):
+        return self.network.client(timeout_s, first.Till, servers=",".join(f"{name}:1" for name in names or self.ids))
+
+    def begin_sale(self, client, amount, then=lambda: None):
+        number = next(self._numbers)
+
+        def answered(outcome):
+            if isinstance(outcome, bytes):
+                self.told[number] = result_of(SELL, outcome)
+            then()
+
+        client.call(SELL, (number, amount), {}, answered)
+        return number
+
+    def sell(self, amount, *names):
+        number = self.begin_sale(self.client(names), amount)
+        self.wait(lambda: number in self.told)
+        return self.told[number]
+
+    def keep_selling(self, amounts, pause_s=0.02):
+        """Start a client at each server. Each takes its amounts from the list, until that is empty."""
+
+        def sell(client):
+            if amounts:
+                again = lambda: self.cluster.clock.callLater(self.rng.uniform(0, pause_s), sell, client)  # noqa: E731
+                self.begin_sale(client, self.rng.choice(amounts), again)
+
+        for number in range(len(self.ids)):
+            sell(self.client(self.ids[number:] + self.ids[:number], timeout_s=5))
+
+    def goes_on(self, seconds=10):
+        goal = len(self.told) + 5
+        self.wait(lambda: len(self.told) >= goal, seconds)
+
+    def check(self, code):
+        """Each server must end with this code, and have each acknowledged result. No snapshot may contradict one."""
+        self.wait(lambda: self.all_serve(code))
+        self.sell(1)
+        told = {**self.told}
+        index = max(node.raft.applied_index for node in self.cluster.running())
+        self.wait(lambda: all(node.raft.applied_index >= index for node in self.cluster.running()))
+        for name in self.up():
+            receipts = self.cluster.servers[name].machine.machine.receipts
+            assert {number: receipts.get(number) for number in told} == told, name
+        for chunks in self.snapshots:
+            replica = TypedStateMachine(code.Till)
+            replica.restore(chunks)
+            assert all(self.told.get(number, total) == total for number, total in replica.machine.receipts.items())
