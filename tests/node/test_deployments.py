@@ -1,6 +1,7 @@
 """Changed code meets a simulated cluster."""
 
 import pytest
+from twisted.internet.defer import Deferred
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
@@ -255,18 +256,16 @@ def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(
     world = with_a_past()
     for name in ("s1", "s2"):
         world.deploy(name, capped)
-        world.cluster.servers[name].snapshot_seconds = lambda: 1000
+        world.node(name).snapshots.take = Deferred
     world.sell(1)
     world.stop("s3")
-    world.sell(1)
+    world.sell(2)
     world.run(3)
     world.kill("s1", "s2")
-    monkeypatch.setattr(capped, "min", max, raising=False)
+    monkeypatch.setattr(capped, "min", lambda amount, limit: 3 if amount == 2 else amount, raising=False)
     world.cluster.record.require_table = lambda *facts: None
-    for name in ("s1", "s2"):
-        world.cluster.servers[name].snapshot_seconds = lambda: 0
-        world.start(name)
-    assert world.sell(1000) == 7021
+    restart(world, ["s1", "s2"], capped)
+    assert world.sell(1) == 5025
 
 
 def test_no_code_is_active_while_each_host_has_its_own():

@@ -16,7 +16,8 @@ from tests.support.deployed import (
     deposit_5020,
     stop,
 )
-from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.processes import DEADLINE_S, ROOT, ask, converse, terminate, wait_until
+from tests.support.real_servers import three_servers
 from txraft.errors import TxraftError
 
 pytestmark = pytest.mark.process
@@ -160,3 +161,53 @@ def test_a_minority_with_the_active_code_is_right_when_a_call_meets_the_change(t
     back.start(OLD)
     assert old.raftctl("rebuild", ahead.server_id).returncode in (0, 3)
     wait_until_all_have(servers, 5020)
+
+
+PLUGIN = """
+from zope.interface import implementer
+from txraft.interfaces import IStateMachine
+from txraft_counter.machine import Counter, CounterPlugin
+
+@implementer(IStateMachine)
+class Capped(Counter):
+    def add(self, amount):
+        return super().add(min(amount, %d))
+
+class Plugin(CounterPlugin):
+    def build(self, options):
+        return Capped()
+
+plugin = Plugin()
+"""
+
+
+@pytest.mark.long
+def test_a_plugin_without_digests_keeps_its_past_at_clean_stops(tmp_path, stack):
+    servers = three_servers(tmp_path, "state_machine=capped:plugin", port_key="counter_port")
+
+    def start(server, limit):
+        (server.directory / "capped.py").write_text(PLUGIN % limit)
+        server.paths = (ROOT / "examples" / "counter",)
+        server.start(stack)
+
+    def assert_each_has(total):
+        for server in servers:
+            wait_until(lambda: ask(server.client_port, "?").isdigit(), "an answer")  # noqa: B023
+            assert ask(server.client_port, "?") == total
+
+    for server in servers:
+        start(server, 100_000)
+    assert_each_has("0")
+    assert converse(servers[0].client_port, ["20", "5000"]) == ["20", "5020"]
+    for server in servers:
+        server.process.terminate()
+    for server in servers:
+        server.process.wait(DEADLINE_S)
+    for server in servers:
+        start(server, 1000)
+    assert_each_has("5020")
+    assert ask(servers[0].client_port, "5000") == "6020"
+    for server in servers:
+        terminate(server.process)
+        start(server, 10)
+        assert_each_has("6020")

@@ -8,7 +8,7 @@ confirm another server, also years later.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from enum import Enum
 
 import attrs
@@ -16,6 +16,8 @@ import attrs
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.comparisons import Activate, Check, Entry, Findings, Report, decode, differing_parts
+
+NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
 _SCANNED_ENTRIES = 4096
 
@@ -26,7 +28,9 @@ class Result(Enum):
     EQUAL = "equal"
     DIFFERS = "differs"
     INCOMPARABLE = "incomparable"
-    """The digests have different methods, or one of them has failed."""
+    """The digests have different methods, or this server's machine has none."""
+    FAILED = "failed"
+    """This server's digest has failed, or those of the others. The next one may work."""
     NO_WITNESS = "no witness"
     """No server with a confirmed state has reported."""
 
@@ -84,12 +88,10 @@ def confirm(
         return None
     if comparable:
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
-    return Confirmation(own.index, Result.INCOMPARABLE if _has_witness(reports, witnesses) else Result.NO_WITNESS)
-
-
-def _has_witness(reports: Iterable[Report], witnesses: Collection[str]) -> bool:
-    """Return whether another check would be of no more use. It would, if the witnesses have only missed this one."""
-    return any(not each.problem or (each.server_id in witnesses and not each.asks_again) for each in reports)
+    if any(not each.problem for each in reports):
+        return Confirmation(own.index, Result.FAILED if own.problem not in ("", NO_DIGEST) else Result.INCOMPARABLE)
+    has_failed = any(each.server_id in witnesses and not each.asks_again for each in reports)
+    return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_WITNESS)
 
 
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:

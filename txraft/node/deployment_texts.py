@@ -62,4 +62,4 @@ def never_alike(server_ids: Sequence[str]) -> str:
 
 
 def _flag(fingerprint: str) -> str:
-    return f"`--set accept_changed_code={fingerprint}`"
+    return f'`--set accept_changed_code={fingerprint}` (embedded: the argument `accept_changed_code="{fingerprint}"`)'

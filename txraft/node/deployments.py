@@ -343,7 +343,9 @@ class Deployments:
         if last.result is Result.DIFFERS:
             self._is_proven = False
         elif state.is_foreign and not self._server.is_replaying:
-            self._is_proven |= not state.doubt_index or (last.is_live and last.result is not Result.NO_WITNESS)
+            self._is_proven |= not state.doubt_index or (
+                last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
+            )
 
     def _wants(self, raft: Raft) -> str:
         """Return what this server needs from the leader."""
@@ -354,8 +356,8 @@ class Deployments:
         is_urgent = not state.is_foreign or self._snapshots.is_due or (leader is not None and leader.is_leaving)
         if last.result is Result.DIFFERS:
             return "" if self._differs else "snapshot"
-        if last.result is Result.INCOMPARABLE and (self._is_proven or not state.is_foreign):
-            return "snapshot" if is_urgent else ""
+        if is_urgent and last.result in (Result.INCOMPARABLE, Result.FAILED):
+            return "snapshot"
         return "check" if is_urgent or not self._is_proven else ""
 
     @property
@@ -390,6 +392,11 @@ class Deployments:
         server.transport.flush()
 
     # -- operators
+
+    def fingerprints(self, raft: Raft) -> dict[str, str]:
+        """Return the fingerprint of this server's code, and of each other member that is up."""
+        others = {server_id: each.fingerprint for server_id, each in self._others(raft).items()}
+        return {**others, raft.server_id: self._state.fingerprint} if self.is_enabled else {}
 
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`."""

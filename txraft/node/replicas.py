@@ -25,7 +25,7 @@ from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
-from txraft.node.confirmation import Confirmation, Result, confirm, is_worth_a_digest, unapplied
+from txraft.node.confirmation import NO_DIGEST, Confirmation, Result, confirm, is_worth_a_digest, unapplied
 from txraft.node.digests import Digest, Digester
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
@@ -55,7 +55,6 @@ HURRIED_S = 0.5
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
 _MAX_PROBLEM_CHARACTERS = 300
-_NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
 
 class Replicas:
@@ -213,7 +212,7 @@ class Replicas:
 
     def _digest(self, raft: Raft, index: int) -> None:
         if self.digester.machine is None:
-            self._report = self._new_report(index, problem=_NO_DIGEST)
+            self._report = self._new_report(index, problem=NO_DIGEST)
             return
         new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
         if self._digested_index <= raft.log.base_index:
@@ -366,7 +365,7 @@ class Replicas:
     def _why_no_checks(self, raft: Raft, findings: Findings | None) -> str:
         """Return why a leader appends no check; empty if it does."""
         if self.digester.machine is None:
-            return _NO_DIGEST
+            return NO_DIGEST
         if not raft.membership.members:
             return "this server belongs to no cluster yet"
         if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
