@@ -408,6 +408,7 @@ class Operations:
 
     def _transfer(self, server_id: str) -> Deferred[Answer]:
         notes = [f"{server_id} is already the leader."] if self.node.status().leader_id == server_id else []
+        notes += self.node.succession.notes_on_transfer(server_id)
         return self.node.transfer_leadership(server_id).addCallback(lambda _: self._changed(notes))
 
     def _changed(self, notes: list[str]) -> Answer:

@@ -182,6 +182,23 @@ class Succession:
             lambda failure: self._log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()),
         )
 
+    def notes_on_transfer(self, server_id: str) -> list[str]:
+        """Return a sentence if a transfer that an operator orders now won't last."""
+        raft = self._server.live_raft()
+        if raft is None or not isinstance(leader := raft.role, Leader):
+            return []
+        peer = leader.progress.get(server_id)
+        if peer is not None and (peer.lacks_room or peer.readiness not in (Readiness.READY, Readiness.UNKNOWN)):
+            return [f"Warning: {server_id} was not ready to lead, and may transfer again. See `raftctl health`."]
+        ranks = {each: other.priority for each, other in leader.progress.items() if other.readiness}
+        ranks[raft.server_id] = self._server.settings.leader_priority
+        # A server of an earlier release knows no priorities, and stays the leader.
+        higher = [each for each in raft.membership.voters if ranks.get(each, 0) > ranks.get(server_id, math.inf)]
+        if not higher:
+            return []
+        names = ", ".join(higher)
+        return [f"A server with a higher leader_priority ({names}) takes over again in {REST_S / 60:g} minutes."]
+
     def reasons(self) -> Iterator[Reason]:
         """Tell of servers that replay, and of a recent transfer away from a slow leader. See `RaftNode.checks`."""
         raft = self._server.live_raft()
