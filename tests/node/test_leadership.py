@@ -434,6 +434,16 @@ def test_a_server_that_says_that_it_is_ready_comes_before_one_that_says_nothing(
     assert leaders_during(cluster, 0.5) == ["s1", "s3"]
 
 
+def test_the_speed_of_a_server_that_says_nothing_does_not_count():
+    """It may be replaying other commands."""
+    cluster = Ranked(1, 1, mute=("s2",))
+    let_lead(cluster, "s1")
+    charge(cluster, "s1", b"x", 0.04)
+    charge(cluster, "s2", b"x", 0.001)
+    keep_writing(cluster, "s1")
+    assert leaders_during(cluster, 6) == ["s1"]
+
+
 # -- preferred servers
 
 

@@ -533,9 +533,10 @@ class SlowLeader:
 
     def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
         """Return the candidates with their time for a command, or 0 if that is unknown: by priority, then by speed."""
-        peers = leader.progress
-        ranked = sorted(self._candidates(leader), key=lambda each: (-peers[each].priority, peers[each].apply_ns, each))
-        return [(peers[server_id].apply_ns / 1e9, server_id) for server_id in ranked]
+        peers = {server_id: leader.progress[server_id] for server_id in self._candidates(leader)}
+        ranked = sorted((-peer.priority, not peer.readiness, peer.apply_ns, each) for each, peer in peers.items())
+        # Release 0.3 also reports the time for the commands of a replay, and doesn't say so.
+        return [(0.0 if is_old else apply_ns / 1e9, server_id) for _, is_old, apply_ns, server_id in ranked]
 
 
 def _ms(seconds: float) -> str:
