@@ -37,6 +37,7 @@ NAVIGATION = {
         "start",
         "redis",
         "typed-machine",
+        "deploy",
         "clients",
         "locks",
         "jobs",

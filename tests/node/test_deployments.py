@@ -230,6 +230,14 @@ def test_a_server_on_standby_keeps_its_log_short():
     assert snapshots_received(world) == 0
 
 
+def test_servers_whose_code_differs_never_stall_the_cluster_with_a_full_log():
+    world = World(snapshot_log_bytes=4000, snapshot_ratio=0)
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+    world.keep_selling([5000])
+    world.wait(lambda: len(world.told) > 800, 20)
+
+
 def test_a_new_member_does_not_keep_its_replay_of_the_old_codes_entries():
     world = with_a_past(passive=1, log_keep_entries=1000)
     for name in world.ids:
@@ -263,7 +271,8 @@ def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(
     world.run(3)
     world.kill("s1", "s2")
     monkeypatch.setattr(capped, "min", lambda amount, limit: 3 if amount == 2 else amount, raising=False)
-    world.cluster.record.require_table = lambda *facts: None
+    # The replay differs from the first run, and the comparison is right to say so.
+    world.cluster.record.require_table, world.cluster.record.skews = lambda *facts: None, {}
     restart(world, ["s1", "s2"], capped)
     assert world.sell(1) == 5025
 

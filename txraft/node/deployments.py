@@ -304,7 +304,8 @@ class Deployments:
             for server_id in self._up(leader)
             if server_id in others and raft.membership.is_voter(server_id) and not others[server_id].is_leaving
         }
-        if not voters or any(each.serves for each in voters.values()):
+        is_deploying = any(each.fingerprint != self._state.fingerprint for each in voters.values())
+        if not is_deploying or any(each.serves for each in voters.values()):
             return True
         if not self._is_handing_over:
             self._log.info("this is the last server with the active code; it lets the others confirm their states")
@@ -363,8 +364,12 @@ class Deployments:
     @property
     def _differs(self) -> bool:
         """See `Standing`. If this server's code is active, the entries were an earlier code's, and a snapshot helps."""
-        is_kept = self._state.is_foreign and not self._is_accepted and not self._replicas.rebuild_index
-        return is_kept and bool(self._state.doubt_index) and self._replicas.confirmation.result is Result.DIFFERS
+        state = self._state
+        if not state.doubt_index or self._replicas.confirmation.result is not Result.DIFFERS:
+            return False
+        # Without a snapshot, the log would soon be too long to take more entries, and this server's vote is needed.
+        takes_snapshot = self._is_accepted or self._snapshots.limit.is_reached or self._replicas.rebuild_index
+        return state.is_foreign and not takes_snapshot
 
     def _help_others(self, raft: Raft) -> None:
         wishes = {server_id: each.wants for server_id, each in self._others(raft).items()}
