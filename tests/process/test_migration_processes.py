@@ -22,6 +22,8 @@ NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrat
 METHOD = "    def from_version_1(self, old: bank_v1.Bank) -> None:\n"
 RAISING = NEW.replace(METHOD, METHOD + "        old.balances.pop('ann'), old.balances['cleo']\n")
 ALONE = NEW.replace("import bank_v1\n", "").replace(NEW[NEW.index("    @migration") : NEW.index("    @command")], "")
+# On a busy host, shorter timeouts cause so many elections that the cluster isn't "Healthy".
+SETTINGS = "state_machine=bank:Bank", "min_election_timeout=1000", "max_election_timeout=2000"
 HOUR = timedelta(hours=1)
 
 
@@ -30,7 +32,7 @@ class Deployment:
 
     def __init__(self, directory, stack, *settings):
         self.directory, self._stack = directory, stack
-        self.servers = three_servers(directory, "state_machine=bank:Bank", *settings, port_key="client_port")
+        self.servers = three_servers(directory, *SETTINGS, *settings, port_key="client_port")
         self._admin = ",".join(map(self._open_admin_port, self.servers))
         self.deploy(OLD)
         addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in self.servers)
@@ -96,6 +98,7 @@ def test_a_rolling_migration_under_load_keeps_deposits_locks_and_jobs(tmp_path, 
 
     thread = threading.Thread(target=deposit)
     thread.start()
+    stack.callback(thread.join)
     stack.callback(stopping.set)
     cluster.roll(NEW, cluster.servers[:2])
     assert cluster.old.deposit("ann", 2000) == 7020

@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import threading
 import uuid
 from datetime import timedelta
 from typing import Any
@@ -13,7 +14,7 @@ from tests.support.migrating import bank, bank_v1
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.errors import UpgradePending, WrongVersion
-from txraft.parts import Jobs, Locks
+from txraft.parts import Jobs, Locks, Schedule
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine, require_fit
 
@@ -123,6 +124,16 @@ def test_a_late_entry_of_another_leader_has_no_effect():
     log.append(second)
     log.append(begin)
     assert (log.replica.version_in_force, log.replica.switching.pending_index) == (2, 0)
+
+
+@pytest.mark.parametrize("is_switched", [False, True])
+def test_an_attempt_frees_the_state_that_is_no_longer_used(is_switched):
+    log = old_bank()
+    end, attempt = log.begin(), log.replica.switching._attempt
+    owners = [log.replica.machine.owners, attempt.successor.machine.owners]
+    log.append(end if is_switched else log.replica.switching.end(len(log.entries)))
+    [*attempt.release()]
+    assert [*map(bool, owners)] == [not is_switched, is_switched]
 
 
 def with_method(method, base=bank.Bank, **options):
@@ -339,6 +350,63 @@ def test_an_enum_is_carried_only_if_its_members_keep_their_values():
     for after in (enum.Enum("Size", "SMALL LARGE HUGE"), enum.Enum("Format", "SMALL LARGE")):
         assert carried(after).a == [after.SMALL]
     assert "would lose old.a" in carried(enum.Enum("Size", "TINY SMALL LARGE"))
+
+
+def test_an_object_of_a_class_that_no_annotation_names_is_carried_only_if_it_fits():
+    def carried(*fields):
+        after = dataclasses.make_dataclass("Gift", fields)
+        before = dataclasses.make_dataclass("Gift", [("paper", str)])
+        old = machine_with(1, {"a": list[Any]}, Gift=before)
+
+        def method(self, old: old): ...
+
+        log = Log(machine_with(2, {"a": list[Any]}, convert=migration(method), Gift=after), old)
+        log.replica.machine.a.append(before("red"))
+        return log.migrate() or log.replica.machine.a == [after("red")]
+
+    assert carried(("paper", str), ("price", int, 0)) is True
+    assert "name the attribute in `drop`, and convert it" in carried(("wrapping", str, ""))
+
+
+def test_what_post_init_makes_is_there_after_a_migration():
+    def finish(self):
+        self.lock = threading.Lock()
+        self.calls += 1
+
+    before, after = (
+        dataclasses.make_dataclass("Door", [("calls", int)], namespace={"__post_init__": finish}) for _ in range(2)
+    )
+    [door] = migrated({"a": list[before]}, {"a": list[after]}, {"a": [before(0)]}).a
+    assert (type(door), door.calls, door.lock.locked()) == (after, 1, False)
+
+
+def test_a_machine_that_is_a_queue_converts_its_own_payloads():
+    class Texts(Jobs[str]):
+        pass
+
+    class Numbers(Jobs[int]):
+        version = 2
+
+        @migration
+        def from_version_1(self, old: Texts):
+            self.migrate_from(old, int)
+
+    log = Log(Numbers, Texts)
+    log.replica.machine.put("12")
+    assert not log.migrate()
+    assert log.replica.machine.claim("worker").payload == 12
+
+
+def test_parts_of_parts_are_carried_and_renamed():
+    def method(self, old):
+        old.cron.add("daily", every=timedelta(days=1))
+        old.cron.jobs.set_limits(7)
+        self.plans = old.cron
+
+    plans = migrated({"cron": Schedule}, {"plans": Schedule}, {}, method).plans
+    assert ([*plans._entries], plans.jobs.max_jobs) == (["daily"], 7)
+    assert migrated({"cron": Schedule}, {"cron": Schedule}, {}).cron.jobs.max_jobs == 10_000
+    assert "would lose old.cron:" in migrated({"cron": Schedule}, {}, {})
 
 
 def test_a_result_that_no_snapshot_can_hold_is_refused():

@@ -68,6 +68,9 @@ class Attempt(Protocol):
     def load(self, result: bytes) -> Iterator[None]:
         """Prepare the switch, in short steps."""
 
+    def release(self) -> Iterator[None]:
+        """After the migration's end, free the state that is no longer used, in short steps."""
+
 
 class Switching(Protocol):
     """What a machine with migrations has as its attribute `switching`."""
@@ -186,13 +189,14 @@ class Migrations:
         """End this server's attempt."""
         if self._work is not None:
             self._work.cancel()
-            self._work = None
 
     # -- each member
 
     def _note_pending(self, switching: Switching) -> None:
         """A migration has begun or ended."""
-        self.stop()
+        if self._work is not None:
+            self._work.release()
+            self._work = None
         self._pending = switching.pending_index, self._clock.seconds()
         # Commands have waited.
         self._server.arm_flush()
@@ -205,7 +209,8 @@ class Migrations:
         if index != self._switched_index:
             self._switched_index = index
             self._snapshots.keep_nothing_before(index)
-        if raft.log.base_index < index <= raft.applied_index and not self._server.is_quarantined:
+        # On standby, the new code has yet to become active. One snapshot after that serves both.
+        if raft.log.base_index < index and self._server.can_serve and not self._server.is_on_standby:
             self._snapshots.take_unless_kept(index)
 
     def _own_note(self, raft: Raft, switching: Switching) -> Note:
@@ -374,12 +379,17 @@ class _Work:
         self._server, self._state, self._forker, self._attempt = server, state, forker, attempt
         self.result = "", ""
         self._forks, self._began = 0, server.clock.seconds()
-        self._is_cancelled = False
+        self._steps: Iterator[None] | None = None
         self._fork()
 
     def cancel(self) -> None:
-        self._is_cancelled = True
+        self._steps = None
         self._child.cancel()
+
+    def release(self) -> None:
+        """Cancel, and free the memory. To free a large state at once would take as long as an election timeout."""
+        self.cancel()
+        self._take(self._attempt.release())
 
     def _fork(self) -> None:
         def job(alive: Callable[[], None]) -> bytes:
@@ -387,7 +397,7 @@ class _Work:
 
         self._forks += 1
         self._child: Deferred[Any] = succeed(job(lambda: None)) if self._forker is None else self._forker.run(job)
-        self._child.addCallbacks(lambda result: self._load(self._attempt.load(result)), self._failed)
+        self._child.addCallbacks(lambda result: self._take(self._attempt.load(result)), self._failed)
         self._child.addErrback(self._server.on_failure)
 
     def _failed(self, failure: Failure) -> None:
@@ -399,13 +409,17 @@ class _Work:
         needs = "It needs memory for the new state, and the method must end within snapshot_child_timeout"
         self.result = "", f"its child process failed ({failure.getErrorMessage()}). {needs}"
 
-    def _load(self, steps: Iterator[None]) -> None:
+    def _take(self, steps: Iterator[None]) -> None:
+        self._steps = steps
+        self._take_slice(steps)
+
+    def _take_slice(self, steps: Iterator[None]) -> None:
         clock = self._server.clock
-        if self._is_cancelled:
+        if steps is not self._steps:
             return
         deadline = clock.seconds() + self._server.settings.snapshot_slice_ms / 1000
         while self._state.run(next, steps, self) is not self:
             if clock.seconds() >= deadline:
-                clock.callLater(0, self._load, steps)
+                clock.callLater(0, self._take_slice, steps)
                 return
         self.result = self._attempt.digest, self._attempt.problem

@@ -260,7 +260,7 @@ def _require_nothing_lost(migration: Migration, unread: set[str]) -> None:
         if path and (lost & own or (part.attributes and lost >= {*map(part.full, part.attributes)})):
             lost = lost - {*map(part.full, part.attributes)} | {path}
     if lost:
-        names = sorted(lost)
+        names = sorted(name for name in lost if not any(name.startswith(f"{other}.") for other in lost))
         raise ValueError(
             f"{migration.name} would lose {', '.join(f'old.{name}' for name in names)}: the new class has nothing "
             f"with that name and a compatible type, and the method doesn't read all of it. Convert the data, or write "

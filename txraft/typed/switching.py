@@ -25,9 +25,9 @@ from txraft.typed.calls import STOPPING, lines_of, tags_of
 from txraft.typed.carrying import Alive, copy_as, migrate
 from txraft.typed.digest import METHOD
 from txraft.typed.encoding import Codec
-from txraft.typed.image import PIECE_BYTES, Reader, image_of
+from txraft.typed.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
 from txraft.typed.migration import Lineage, Migration, title_of, version_of
-from txraft.typed.parts import full_name, set_state
+from txraft.typed.parts import full_name, set_state, state_of
 from txraft.typed.types import reads
 from txraft.typed.versions import FROM_LEADER, UPGRADE, InForce, Method, Schema, follow, upgrades
 
@@ -242,6 +242,7 @@ class Attempt:
         self._replica, self._migration, self._position = replica, migration, pending.position
         self._in_force = after_switch(replica.in_force, pending.begin.schemas)
         self._pid = os.getpid()
+        self._machines = [(replica.machine, migration.old)]
         self.digest = self.problem = ""
         self.is_loaded = False
 
@@ -298,7 +299,17 @@ class Attempt:
             yield
         self.successor = self._new_replica()
         set_state(self.successor.machine, reader.finish())
+        self._machines.append((self.successor.machine, self._migration.new))
         self.digest, self.is_loaded = digest, True
+
+    def release(self) -> Iterator[None]:
+        for machine, kind in self._machines:
+            for value in state_of(machine, kind).values() if machine is not self._replica.machine else ():
+                while isinstance(value, dict | list | set) and value:
+                    pop = value.popitem if isinstance(value, dict) else value.pop
+                    for _ in range(min(len(value), PIECE_ITEMS)):
+                        pop()
+                    yield
 
 
 def _offer_of(migration: Migration) -> str:
