@@ -271,6 +271,10 @@ class Operations:
         begun = maybeDeferred(self.server_id, server).addCallback(self.node.replicas.rebuild, keep, force)
         return begun.addCallback(lambda index: {"index": index})
 
+    def migrate(self) -> Deferred[Answer]:
+        """Let a failed migration be tried again. Fires with its name in `migration`. Fails like `Migrations.retry`."""
+        return maybeDeferred(self.node.migrations.retry).addCallback(lambda title: {"migration": title})
+
     def read_index(self) -> Deferred[Answer]:
         """
         Fires with an `index`. The entries up to it include every write that was acknowledged before the call. Fails
