@@ -93,10 +93,14 @@ def open_files(count: int) -> Iterator[None]:
 def is_silent(connection: socket.socket) -> bool:
     """Return whether the other side has neither sent anything nor closed the connection."""
     connection.setblocking(False)
-    with contextlib.suppress(BlockingIOError):
+    try:
         connection.recv(1)
-        return False
-    return True
+    except BlockingIOError:
+        return True
+    except ConnectionResetError:
+        # That is how a connection is closed that has unread data.
+        pass
+    return False
 
 
 def refused_certificates(certs: pathlib.Path) -> list[str]:

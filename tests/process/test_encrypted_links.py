@@ -40,9 +40,9 @@ def cluster_id_of(server: Server) -> str:
     return found[0].cluster_id if found else ""
 
 
-def running(directory: pathlib.Path, stack: contextlib.ExitStack, with_tls: bool) -> list[Server]:
+def running(directory: pathlib.Path, stack: contextlib.ExitStack, *settings: str, with_tls: bool) -> list[Server]:
     """Return three servers that know their cluster's id."""
-    servers = three_servers(directory)
+    servers = three_servers(directory, *settings)
     certs = directory / "certs"
     write_certificates(str(certs), [f"127.0.0.1:{server.rpc_port}" for server in servers])
     for server in servers:
@@ -228,7 +228,8 @@ def reconnect(follower: Server, leader: Server, mark: str) -> None:
 @pytest.mark.long
 def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     """After each step, the servers can make new links, and no write has failed."""
-    servers = running(tmp_path, stack, with_tls=True)
+    # An election fails a write, too. With the default timeouts, a busy host has some.
+    servers = running(tmp_path, stack, "min_election_timeout=2000", "max_election_timeout=3000", with_tls=True)
     ids = {f"127.0.0.1:{server.rpc_port}": server for server in servers}
     old, new = tmp_path / "certs", tmp_path / "new"
     write_certificates(str(old), [STRANGER])

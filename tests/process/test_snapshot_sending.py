@@ -54,7 +54,8 @@ def test_who_was_away_for_longer_than_the_log_is_sent_a_snapshot(
     wait_until(lambda: begins_at(leader) > 1, "the leader's log no longer begins at its beginning")
     # As much as takes seconds to send: there is time to see it come, and to kill.
     lines = [f"set wide{number} {'x' * 1000}" for number in range(5 * BANDWIDTH // 1000)]
-    assert all(answer.startswith("OK") for answer in converse(leader.client_port, lines))
+    # Twice, because a snapshot is only due when the log is as large as the last one. The writer may take long for that.
+    assert all(answer.startswith("OK") for answer in converse(leader.client_port, 2 * lines))
     wait_until(lambda: snapshot_bytes(leader) > 5 * BANDWIDTH, "the leader's snapshot holds that")
     away.start(stack)
     wait_until(lambda: files(away, "snapshots/*.part"), "a snapshot is on its way")
