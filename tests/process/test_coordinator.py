@@ -214,7 +214,7 @@ def harm_leader(servers, stack, pauses: bool) -> None:
         leader.process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.parametrize(("count", "rounds"), [(100, 1), pytest.param(2000, 8, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("count", "rounds"), [(100, 1), pytest.param(2000, 8, marks=pytest.mark.soak)])
 def test_no_job_is_lost_or_finished_twice_while_leaders_and_workers_fail(tmp_path, stack, count, rounds):
     servers = start_healthy(coordinators(tmp_path), stack)
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers)
@@ -253,7 +253,7 @@ def test_no_job_is_lost_or_finished_twice_while_leaders_and_workers_fail(tmp_pat
         assert start_healthy(servers, stack)[0].raftctl("check").returncode == 0
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(12, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(12, marks=pytest.mark.soak)])
 def test_three_raftctl_never_overlap_while_servers_and_holders_fail(tmp_path, stack, rounds):
     """Each command writes its token for as long as it runs. So the tokens in the file must never decrease."""
     servers, rng = coordinators(tmp_path), random.Random(1)

@@ -152,7 +152,7 @@ def assert_checked(server, status, text):
 
 @pytest.mark.parametrize(
     ("size", "command", "attribute"),
-    [(3, ("order", "tea"), "orders"), pytest.param(5, ("open",), "opened", marks=pytest.mark.long)],
+    [(3, ("order", "tea"), "orders"), pytest.param(5, ("open",), "opened", marks=pytest.mark.soak)],
 )
 def test_if_all_states_differ_all_servers_serve_until_one_state_is_chosen(
     tmp_path, stack, shop, size, command, attribute
@@ -180,7 +180,7 @@ def test_if_all_states_differ_all_servers_serve_until_one_state_is_chosen(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.soak)])
 def test_a_leader_that_differs_is_quarantined_until_it_is_rebuilt(tmp_path, stack, shop, size):
     servers = cluster(tmp_path, stack, size)
     odd = leader_of(servers)
