@@ -237,6 +237,10 @@ def test_the_old_file_can_go_when_the_servers_say_so():
     world.cluster.servers["s2"].snapshot_seconds = lambda: 0.4
     world.wait(lambda: "old_class_unused" in world.reasons())
     assert "No member needs tests.support.migrating.bank_v1 any more" in world.reasons()["old_class_unused"]
+    assert all(
+        node.snapshots.status().index >= world.replicas()[0].switching.switched_index
+        for node in world.cluster.running()
+    )
     world.deploy_all(variant())
     world.deploy("s4", variant())
     assert world.call(NEW.deposit, "ann", 1) == 5021
@@ -258,14 +262,11 @@ def test_a_member_that_has_no_snapshot_yet_still_needs_the_old_file():
 
 
 def test_a_server_that_has_yet_to_replay_its_log_does_not_let_the_old_file_go():
-    world = World()
-    for name in world.ids:
-        world.network.crash(name)
-    for name in world.ids[:2]:
-        world.deploy(name, NEW)
-    for _ in range(100):
-        assert "old_class_unused" not in [each.code for each in world.cluster.node("s1").reasons()]
-        world.run(0.01)
+    world = World(min_election_timeout=2000, max_election_timeout=3000)
+    world.deploy_all(NEW)
+    world.run(1.5)
+    assert world.versions() == {0}
+    assert [*world.cluster.node("s1").migrations.reasons()] == []
 
 
 class Depositor:
