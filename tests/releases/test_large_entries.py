@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import redis
 
+from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import leader_of, start_all, three_servers
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -15,7 +16,7 @@ def test_three_servers_with_default_timeouts_apply_them_once_whichever_server_is
     start_all(servers, stack)
 
     def connect(server):
-        return stack.enter_context(redis.Redis(port=server.client_port))
+        return stack.enter_context(redis.Redis(port=server.client_port, socket_timeout=DEADLINE_S))
 
     def ask(role):
         leader = leader_of(servers)
