@@ -12,10 +12,10 @@ These files are never made again. If a test fails, servers in production won't s
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import hashlib
 import importlib
-import json
 import pathlib
 import shutil
 import uuid
@@ -26,6 +26,9 @@ import redis
 
 from tests.support.processes import RAFTCTL, TWISTD, ask, connected, free_ports, run, started, terminate, wait_until
 from txraft.client import connect, wire
+from txraft.sessions.table import SessionTable
+from txraft.storage.files import FileSystem
+from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.typed.calls import encode_call
 
 pytestmark = pytest.mark.process
@@ -214,6 +217,22 @@ def test_a_typed_state_of_0_3_has_its_objects_its_parts_and_its_sessions(tmp_pat
                 assert reply_to(port, wire.Command(1, session, 1, 1, same)) == wire.Result(1, outcome)
                 assert isinstance(reply_to(port, wire.Command(1, session, 1, 1, other)), wire.Refused)
             assert machine.stored() == (crates, [*range(5000)] * len(parts), draws, total)
-        if source == "data directory":
-            status = json.loads(run([*RAFTCTL, "status", "--json", "--config", "raft.conf"], tmp_path).stdout)
-            assert status["comparison"]["agreed_index"] == 24
+
+
+@pytest.mark.parametrize(
+    ("name", "cluster_id", "index"),
+    [
+        ("kv", "4a77e47fd8e7f94bed5972c5327bbf03.0.f1912a24", 41),
+        ("typed", "4bdbf84166f58097a88db7df61478e70.0.e4670ab8", 16),
+    ],
+)
+def test_a_snapshot_of_0_3_has_the_last_comparison(name, cluster_id, index):
+    """This reads the file, because a running server may soon compare again."""
+    table = SessionTable()
+    with contextlib.closing(SnapshotFileReader(FileSystem(), str(DATA / "0.3" / f"{name}.backup"))) as reader:
+        assert [*iter(reader.next_chunk, None)]
+        for chunk in iter(reader.next_sessions, None):
+            table.add(chunk)
+    findings = table.comparisons.of(cluster_id)
+    assert (findings.all_agreed.index, findings.alarms) == (index, {})
+    assert sorted(findings.current.reports) == ["127.0.0.1:9341", "127.0.0.1:9342"]
