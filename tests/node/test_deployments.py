@@ -231,11 +231,11 @@ def test_a_server_on_standby_keeps_its_log_short():
 
 
 def test_servers_whose_code_differs_never_stall_the_cluster_with_a_full_log():
-    world = World(snapshot_log_bytes=4000, snapshot_ratio=0)
+    world = World(snapshot_log_bytes=1000, snapshot_ratio=0)
     for name in ("s1", "s2"):
         world.deploy(name, capped)
     world.keep_selling([5000])
-    world.wait(lambda: len(world.told) > 800, 20)
+    world.wait(lambda: len(world.told) > 250, 20)
 
 
 def test_a_new_member_does_not_keep_its_replay_of_the_old_codes_entries():

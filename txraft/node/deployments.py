@@ -411,7 +411,7 @@ class Deployments:
         if active is None:
             if odd := [each for each, one in self._others(raft).items() if one.fingerprint != state.fingerprint]:
                 yield Reason("changed_code", texts.never_alike(odd), grace_s=USUAL_ROLLOUT_S)
-        elif not state.is_trusted:
+        elif not state.is_trusted and not self._has_migrated:
             yield self._why_on_standby(raft, active)
 
     def _why_on_standby(self, raft: Raft, active: Activate) -> Reason:
