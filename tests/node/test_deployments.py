@@ -173,9 +173,12 @@ def test_a_rollout_waits_for_a_check_after_the_start():
     world = with_a_past(check_percent=0)
     world.stop("s1")
     world.sell(5000)
+    replicas = world.cluster.elect().replicas
+    replicas.hurry = lambda: None
     world.start("s1", capped)
-    world.wait(lambda: world.is_ready("s1") or "code_differs" in world.reasons("s1"), 3)
-    assert not world.is_ready("s1")
+    assert not world.cluster.run_until(lambda: world.is_ready("s1"), 3)
+    del replicas.hurry
+    world.wait(lambda: "code_differs" in world.reasons("s1"), 1)
 
 
 def test_a_minority_with_the_active_code_leads_and_is_right():
