@@ -145,3 +145,39 @@ class AnswerTests(SynchronousTestCase):
         lines = tables.log(found.log(payloads=True))
         self.assertIn("hello", lines[-2])
         self.assertRegex(lines[-1], r"^Entries 1 to \d; committed up to \d\.$")
+
+
+def cluster_lines(machine, *members):
+    """Return the words of each line, from the column of txraft's version on. `members` are the new fields of each."""
+    names = "machine_version", "fingerprint", "has_active_code"
+    rows = [
+        row | dict(zip(names, new, strict=True)) for row, new in zip(operations()[1].members(), members, strict=False)
+    ]
+    lines = tables.cluster(
+        {"members": rows, "machine": dict(zip(("name", "version", "fingerprint"), machine, strict=True))}
+    )
+    start = lines[0].index("version") + len("version")
+    return [" ".join(line[start:].split()) or line for line in lines]
+
+
+def test_members_shows_versions_of_parts_only_where_they_differ_and_a_dash_for_what_is_unknown():
+    members = ("1,mails=1", "aa", True), ("1,mails=2", "bb", False), ("", "", None)
+    expected = [
+        "Shop code",
+        "v1 active",
+        "v1 (mails v2) changed (bb)",
+        "- -",
+        "",
+        "Active: Shop v1 (mails v1), code aa",
+    ]
+    assert cluster_lines(("Shop", "1,mails=1", "aa"), *members) == expected
+
+
+def test_the_key_value_store_has_a_version_and_no_code():
+    assert cluster_lines(("kv", "2", ""), ("3", "", None), ("2", "", None)) == ["kv", "v3", "v2", "", "Active: kv v2"]
+
+
+def test_the_members_of_a_server_with_an_earlier_release_are_shown_as_before():
+    new = "machine_version", "fingerprint", "has_active_code"
+    rows = [{name: value for name, value in row.items() if name not in new} for row in operations()[1].members()]
+    assert tables.cluster({"members": rows}) == tables.members(rows)

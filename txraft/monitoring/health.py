@@ -13,6 +13,7 @@ from txraft.monitoring.reports import Absence, Finding, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.status import MachineStatus
 from txraft.node.why import silent_voters
 
 FRESH_S = 3.0
@@ -34,6 +35,7 @@ class ServerHealth:
     :ivar state: "up"; "warning": a problem is about it; "out": it runs, but can't serve; "down".
     :ivar why_down: such as "connection refused"; empty unless it is down.
     :ivar lag: how many of the leader's entries it lacks.
+    :ivar machine_version: as in `MemberStatus`, like `fingerprint` and `has_active_code`.
     """
 
     server_id: str
@@ -50,6 +52,9 @@ class ServerHealth:
     snapshot_index: int | None
     clients: int | None
     uptime_s: float | None
+    machine_version: str = ""
+    fingerprint: str = ""
+    has_active_code: bool | None = None
 
 
 @attrs.frozen
@@ -67,6 +72,7 @@ class ClusterHealth:
     replicas: str
     verdict: Verdict
     servers: tuple[ServerHealth, ...]
+    machine: MachineStatus = attrs.field(factory=MachineStatus)
 
 
 class Health:
@@ -131,7 +137,9 @@ class Health:
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
         is_calm = verdict.state == HEALTHY and not self._grace.is_counting
         self._calm, replicas = self.node.inspector.glance() if is_calm else None, status.comparison.result
-        return ClusterHealth(own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers)
+        return ClusterHealth(
+            own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers, status.machine
+        )
 
     def stays_calm(self) -> bool:
         """Return whether all was well at the last look, and a glance finds no change. That stands in for a look."""
@@ -268,6 +276,9 @@ class Health:
             snapshot_index=report.snapshot_index if report else None,
             clients=report.clients if report else None,
             uptime_s=report.uptime_s if report else None,
+            machine_version=member.machine_version,
+            fingerprint=member.fingerprint,
+            has_active_code=member.has_active_code,
         )
 
 

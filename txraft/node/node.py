@@ -164,12 +164,13 @@ class RaftNode(Service):
         self.snapshots = SnapshotKeeper(server, state, log_store, forker, self.snapshot_replaced_log)
         propose, store = self.propose_check_entry, log_store.snapshots
         self.replicas = Replicas(server, state, store, self.snapshots, self.upgrades, forker, propose, self.end_reads)
-        self.inspector = Inspector(server, log_store, self.sessions, self.snapshots, self.replicas, self.upgrades)
-        self.checks: list[Check] = self.inspector.checks
         self.succession = Succession(server, state, self.applier, self.replicas.quarantined, self._transfer)
         self.deployments = deployments = Deployments(
             server, state, self.replicas, self.snapshots, self.upgrades, self.end_reads
         )
+        inspected = self.sessions, self.snapshots, self.replicas, self.upgrades, deployments.fingerprints
+        self.inspector = Inspector(server, log_store, *inspected)
+        self.checks: list[Check] = self.inspector.checks
         self.migrations = Migrations(server, state, self.upgrades, self.snapshots, forker)
         self._stopping = Stopping(server, state, log_store, self.snapshots, deployments)
         self.snapshots.on_restored = self._restored

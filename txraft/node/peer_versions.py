@@ -13,7 +13,7 @@ from typing import Any
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
-from txraft.core.machine_id import machine_version
+from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
 from txraft.interfaces import ILeveledMachine, IMachineWithParts, IStateMachine, IVersionedMachine
 from txraft.node.local_server import LocalServer
@@ -166,6 +166,19 @@ class Upgrades:
         """Return the versions in force, as `_versions_in` does."""
         parts = self._machine.parts_in_force if IMachineWithParts.providedBy(self._machine) else {}
         return {"": self._machine.version_in_force, **parts}
+
+    @property
+    def title(self) -> str:
+        """What people call the state machine: the class of a typed one, else the name of its plugin."""
+        kind = getattr(self._machine, "running_class", None)
+        return getattr(kind, "__name__", "") or machine_name(self._server.identity.machine)
+
+    @property
+    def active_version(self) -> str:
+        """The versions in force, as in the id of a state machine: `2,mails=1`. Empty if there are none."""
+        if self._machine is None or not self._machine.version_in_force:
+            return ""
+        return ",".join(f"{path}={version}".lstrip("=") for path, version in sorted(self._in_force().items()))
 
     def missing(self, raft: Raft) -> list[str]:
         """Return the members that aren't known to have this server's version, if that isn't in force yet."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+
 import attrs
 
 from txraft import __version__
@@ -37,6 +39,11 @@ class MemberStatus:
     :ivar silent_s: seconds since it was last heard from.
     :ivar version: its release of txraft, such as "0.3.0"; empty if this server hasn't met it. Earlier releases don't
         state their last number, and are "0.1" or "0.2".
+    :ivar machine_version: the version of its state machine, written like `MachineStatus.version`; empty if the machine
+        has none, or if this server hasn't met it.
+    :ivar fingerprint: that of the code with which it applies entries. Empty if it is down or runs an earlier release,
+        and for txraft's own machines. Until a migration has switched the class, that is the old class's code.
+    :ivar has_active_code: None if its fingerprint or the active one isn't known.
     """
 
     server_id: str
@@ -49,6 +56,25 @@ class MemberStatus:
     lag: int | None
     silent_s: float | None
     version: str = ""
+    machine_version: str = ""
+    fingerprint: str = ""
+    has_active_code: bool | None = None
+
+
+@attrs.frozen
+class MachineStatus:
+    """
+    The state machine, and what is active in the cluster as far as this server has applied the log.
+
+    :ivar name: of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
+    :ivar version: the active version, followed by those of the parts: "2", or "2,mails=1". Empty if there is none yet,
+        and for a plugin that is no `IVersionedMachine`.
+    :ivar fingerprint: that of the active code; empty if there is none.
+    """
+
+    name: str = ""
+    version: str = ""
+    fingerprint: str = ""
 
 
 @attrs.frozen
@@ -84,6 +110,7 @@ class NodeStatus:
     :ivar waiting_for: a sentence for each thing that blocks this server; empty if it is healthy.
     :ivar failure: why this server has stopped by itself; empty if it hasn't.
     :ivar comparison: the last comparison of the members' states.
+    :ivar machine: the state machine, with its active version and code.
     """
 
     server_id: str
@@ -106,6 +133,7 @@ class NodeStatus:
     waiting_for: tuple[str, ...]
     failure: str
     comparison: ComparisonStatus = attrs.field(factory=ComparisonStatus)
+    machine: MachineStatus = attrs.field(factory=MachineStatus)
 
     @property
     def hand_over_to(self) -> str | None:
@@ -123,6 +151,7 @@ class Inspector:
     snapshots: SnapshotKeeper
     replicas: Replicas
     upgrades: Upgrades
+    fingerprints: Callable[[Raft], Mapping[str, str]]
     belonging: Belonging | None = None
     checks: list[Check] = attrs.field(factory=list)
 
@@ -138,6 +167,7 @@ class Inspector:
             ), reasons
         is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
         leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
+        machine, fingerprints = self.machine(), self.fingerprints(raft)
         return NodeStatus(
             server_id=server_id,
             cluster_id=server.identity.cluster_id,
@@ -151,7 +181,9 @@ class Inspector:
             commit_index=raft.commit_index,
             applied_index=raft.applied_index,
             sessions=len(self.sessions),
-            members=tuple(_member(server, raft, server_id) for server_id in raft.membership.members),
+            members=tuple(
+                _member(server, raft, each, fingerprints.get(each, ""), machine) for each in raft.membership.members
+            ),
             catching_up=tuple(_catching_up(raft, leader)) if leader else (),
             transfer_to=leader.reconfiguration.transfer_to if leader else None,
             storage=storage,
@@ -159,7 +191,13 @@ class Inspector:
             waiting_for=tuple(reason.sentence for reason in reasons),
             failure=str(server.failure) if server.failure else "",
             comparison=comparison,
+            machine=machine,
         ), reasons
+
+    def machine(self) -> MachineStatus:
+        """Return the field `machine` of the status."""
+        code = self.sessions.comparisons.code
+        return MachineStatus(self.upgrades.title, self.upgrades.active_version, code.fingerprint if code else "")
 
     def glance(self) -> object:
         """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
@@ -198,10 +236,10 @@ def _role(server: LocalServer, raft: Raft) -> str:
     return raft.role.name if raft.server_id in raft.membership.members else "removed"
 
 
-def _member(server: LocalServer, raft: Raft, server_id: str) -> MemberStatus:
+def _member(server: LocalServer, raft: Raft, server_id: str, fingerprint: str, active: MachineStatus) -> MemberStatus:
     is_own, transport = server_id == raft.server_id, server.transport
     served = server.addresses if is_own else transport.addresses(server_id)
-    met = transport.identities().get(server_id)
+    met = server.identity if is_own else transport.identities().get(server_id)
     match_index, lag, silent_s = None, None, None
     if is_own:
         match_index, lag, silent_s = raft.log.durable_index, 0, 0.0
@@ -220,6 +258,9 @@ def _member(server: LocalServer, raft: Raft, server_id: str) -> MemberStatus:
         lag=lag,
         silent_s=silent_s,
         version=__version__ if is_own else (met.version or met.level.release) if met else "",
+        machine_version=met.machine.partition("/")[2] if met else "",
+        fingerprint=fingerprint,
+        has_active_code=fingerprint == active.fingerprint if fingerprint and active.fingerprint else None,
     )
 
 

@@ -39,7 +39,8 @@ def add_members_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "List the members of the cluster, as the leader knows them. Voters other than the leader are its followers; "
         "learners have no vote. 'match index' is the last entry that a member has on disk, 'lag' the number of entries "
-        "that it lacks, and 'silent s' the seconds since it last answered the leader."
+        "that it lacks, and 'silent s' the seconds since it last answered the leader. 'version' is its release of "
+        "txraft. The last columns have its version of the state machine, and whether it runs the active code."
     )
     connection.add_arguments(parser)
 
@@ -92,10 +93,7 @@ def status(options: argparse.Namespace) -> int:
 
 
 def members(options: argparse.Namespace) -> int:
-    return connection.run(
-        options,
-        lambda client, screen: _show(screen, client.members(), lambda answer: tables.members(answer["members"])),
-    )
+    return connection.run(options, lambda client, screen: _show(screen, client.members(), tables.cluster))
 
 
 def why(options: argparse.Namespace) -> int:

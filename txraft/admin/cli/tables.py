@@ -52,16 +52,19 @@ def _place(member: Answer) -> str:
     return str(server_id) if address == server_id else f"{server_id} at {address}"
 
 
-def members(found: Sequence[Answer]) -> list[str]:
+def members(found: Sequence[Answer], machine: Answer | None = None) -> list[str]:
     """
     Return a table of the members.
 
     Only the leader knows `match index`, `lag` and `silent s`; other servers show a dash. A long reason why a link is
     down follows below the table.
+
+    :param machine: with it, the table also has each member's version of the state machine, and its code.
     """
     if not found:
         return ["This server isn't a member of any cluster."]
-    header = ("server", "role", "link", "clients", "admin", "match index", "lag", "silent s", "version")
+    deployed = _deployed(found, machine) if machine else {}
+    header = ("server", "role", "link", "clients", "admin", "match index", "lag", "silent s", "version", *deployed)
     rows = [
         (
             _place(member),
@@ -73,11 +76,48 @@ def members(found: Sequence[Answer]) -> list[str]:
             member["lag"],
             member["silent_s"],
             member.get("version") or None,
+            *(column[at] for column in deployed.values()),
         )
-        for member in found
+        for at, member in enumerate(found)
     ]
     long = [member for member in found if _short(member["link"]) != member["link"]]
     return [*table(header, rows), *(printable(f"{member['server_id']}: {member['link']}") for member in long)]
+
+
+def _deployed(found: Sequence[Answer], machine: Answer) -> dict[str, list[str | None]]:
+    """Return the columns about the state machine, by their headers. A column without any value is left out."""
+    columns = {
+        printable(machine["name"]): [_versions(each["machine_version"], machine["version"]) or None for each in found],
+        "code": [_code(member) for member in found],
+    }
+    return {header: column for header, column in columns.items() if any(column)}
+
+
+def _versions(own: str, active: str = "") -> str:
+    """Return "v2 (mails v1)" for "2,mails=1". Parts that have their active version are left out."""
+    version, *parts = own.split(",")
+    others = [part.replace("=", " v") for part in parts if part not in active.split(",")]
+    return f"v{version} ({', '.join(others)})" if others else version and f"v{version}"
+
+
+def _code(member: Answer) -> str | None:
+    if member["has_active_code"] is None:
+        return member["fingerprint"] or None
+    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']})"
+
+
+def active(machine: Answer) -> str:
+    """Return the state machine with its active version and code, such as "Bank v2, code 0c6f4e8a91d3"."""
+    code = f", code {machine['fingerprint']}" if machine["fingerprint"] else ""
+    return f"{machine['name']} {_versions(machine['version'])}".strip() + code
+
+
+def cluster(found: Answer) -> list[str]:
+    """Return the table of the members, and what is active. Servers of earlier releases don't say that."""
+    machine = found.get("machine")
+    lines = members(found["members"], machine)
+    is_known = machine is not None and (machine["version"] or machine["fingerprint"])
+    return [*lines, "", printable(f"Active: {active(found['machine'])}")] if is_known else lines
 
 
 def _short(link: str) -> str:
@@ -123,6 +163,8 @@ def status(found: Answer) -> list[str]:
     # Servers of earlier releases don't compare.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
+    if found.get("machine", {}).get("name"):
+        pairs.insert(2, ("machine", active(found["machine"])))
     if found.get("refused_names"):
         pairs.append(("locked out", ", ".join(found["refused_names"])))
     if snapshots["taking"]["failure"]:
@@ -131,7 +173,7 @@ def status(found: Answer) -> list[str]:
         pairs.append(("failure", found["failure"]))
     # A server of an earlier release has no verdict.
     health = verdict(found["verdict"]) if "verdict" in found else why(found["waiting_for"])
-    return [*health, "", *facts(pairs), "", *members(found["members"])]
+    return [*health, "", *facts(pairs), "", *members(found["members"], found.get("machine"))]
 
 
 def verdict(found: Answer) -> list[str]:

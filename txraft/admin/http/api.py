@@ -59,7 +59,8 @@ class Route:
 
 
 def _members(operations: Operations, _: dict[str, Any]) -> object:
-    return {"leader_id": operations.node.status().leader_id, "members": operations.members()}
+    status = operations.node.status()
+    return {"leader_id": status.leader_id, "members": operations.members(), "machine": attrs.asdict(status.machine)}
 
 
 def _why(operations: Operations, _: dict[str, Any]) -> object:

@@ -20,7 +20,7 @@ from txraft.monitoring.verdict import Verdict
 from txraft.node.comparison_status import ComparisonStatus
 from txraft.node.dry_run import Constitution
 from txraft.node.snapshot_transfer import TransferStatus
-from txraft.node.status import CatchingUp, MemberStatus, NodeStatus
+from txraft.node.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 
 
 def _about(description: str) -> Meta:
@@ -188,9 +188,12 @@ class Status(NodeStatus):
 class Members(Fields):
     leader_id: str | None
     members: list[Member]
+    machine: MachineStatus
 
 
-class Changed(Members):
+class Changed(Fields):
+    leader_id: str | None
+    members: list[Member]
     notes: list[str]
 
 
@@ -258,6 +261,10 @@ class Compared(Fields):
 
 class Rebuilding(Fields):
     index: Index
+
+
+class Migrating(Fields):
+    migration: str
 
 
 class ReadIndex(Fields):

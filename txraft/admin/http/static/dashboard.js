@@ -20,6 +20,7 @@ function showHealth() {
   showState(verdict.state, capital(verdict.state), verdict.outlook || noOutlook(verdict));
   write(byId("seen-from"), `seen from ${server_id}`);
   write(byId("term"), servers.length ? `term ${number(health.term)} · ${REPLICAS[health.replicas]}` : "none yet");
+  write(byId("machine"), servers.length ? activeOf(health.machine) : "");
   showList(byId("problems"), verdict.problems, "problem", (_, at) => `${at}`, (item, problem) => {
     write(item.querySelector(".sentence"), problem.sentence);
     write(item.querySelector(".advice"), problem.advice);
@@ -27,6 +28,24 @@ function showHealth() {
   showQuorum(verdict.failures_survived === null ? [] : servers.filter(isVoter), verdict.failures_survived);
   showList(byId("servers"), servers, "server", (server) => server.server_id, showServer);
   byId("add").hidden = verdict.failures_survived === null || !health.leader_id;
+}
+
+function activeOf({ name, version, fingerprint }) {
+  if (!version && !fingerprint) return name && `State machine: ${name}`;
+  return `Active: ${name} ${versionsOf(version)}`.trim() + (fingerprint && ` · code ${fingerprint}`);
+}
+
+/** Return "v2 (mails v1)" for "2,mails=1". Parts that have their active version are left out. */
+function versionsOf(own, active = "") {
+  const [version, ...parts] = own.split(",");
+  const others = parts.filter((part) => !active.split(",").includes(part)).map((part) => part.replace("=", " v"));
+  return others.length ? `v${version} (${others.join(", ")})` : version && `v${version}`;
+}
+
+function machineOf({ machine_version, fingerprint, has_active_code }) {
+  const version = machine_version && `${health.machine.name} ${versionsOf(machine_version, health.machine.version)}`;
+  const code = has_active_code ? "active code" : `${has_active_code === false ? "changed code" : "code"} ${fingerprint}`;
+  return [version, fingerprint && code].filter(Boolean).join(" · ");
 }
 
 const noOutlook = (verdict) =>
@@ -65,12 +84,14 @@ function showServer(card, server) {
   write(link, server.server_id);
   page ? link.setAttribute("href", page) : link.removeAttribute("href");
   write(part("note"), noteOf(server));
+  write(part("machine"), machineOf(server));
+  part("machine").classList.toggle("changed", server.has_active_code === false);
   write(part("lag"), number(server.lag));
   write(part("clients"), number(server.clients));
   write(part("uptime"), duration(server.uptime_s));
   write(part("version"), server.version && `txraft ${server.version}`);
   const offered = {
-    transfer: server.role === "voter" && !hasFailed(server),
+    transfer: server.role === "voter" && !hasFailed(server) && server.has_active_code !== false,
     replace: hasFailed(server),
     remove: health.servers.length > 1,
   };
