@@ -77,14 +77,14 @@ CLOSED = "the connection was closed"
 MAX_ANSWER_BYTES = 64 << 20
 """The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
 
-_RETRIED = {"not_leader", "stopped", "change_under_way", "outcome_unknown"}
+_RETRIED = {"not_leader", "quarantined", "stopped", "change_under_way", "outcome_unknown"}
 """
 Error codes after which a request is repeated.
 
 Repeating is safe even if the first attempt took effect, because each request names the wanted state of the cluster.
 """
 
-_PASSING = {*_RETRIED, "overloaded", "quarantined", "disk_full", "failed"}
+_PASSING = {*_RETRIED, "overloaded", "disk_full", "failed"}
 """Error codes after which a request for a lock may succeed a little later."""
 
 _NOT_CONNECTED = (ConnectError, DNSLookupError)
@@ -118,6 +118,11 @@ class ErrorResponse(TxraftError):
 def problem_in(error: TxraftError) -> Problem:
     """Return the problem that the server reported, or the one that this client found."""
     return error.problem if isinstance(error, ErrorResponse) else problem_of(error)
+
+
+def _leader_in(error: TxraftError) -> str | None:
+    """Return the admin port of the leader, if a server has named it in its refusal."""
+    return read_address(error.problem.facts.get("leader_admin_address")) if isinstance(error, ErrorResponse) else None
 
 
 class Download(typing.Protocol):
@@ -245,6 +250,10 @@ class AdminClient:
         """Compare the replicas now. See `Operations.check` for the answer."""
         return Deferred.fromCoroutine(self._at_leader("/v1/check", {}))
 
+    def migrate(self) -> Deferred[Answer]:
+        """Let a failed migration be tried again. See `Operations.migrate` for the answer."""
+        return Deferred.fromCoroutine(self._at_leader("/v1/migrate", {}))
+
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[None]:
         """Rebuild servers, see `Replicas.rebuild`. Fires when all are rebuilt, except those that stay down."""
         return Deferred.fromCoroutine(self._rebuild({"server": server_id, "keep": keep, "force": force}))
@@ -322,13 +331,16 @@ class AdminClient:
         give_up_at = clock.seconds() + patience_s
         while True:
             failures: list[TxraftError] = []
-            for server in dict.fromkeys([self.last_asked, *self._known]):
+            servers = [*dict.fromkeys([self.last_asked, *self._known])]
+            for server in servers:
                 try:
                     answer = await self._asker.ask(server, "POST", path, body | self._cluster, attempt_s)
                 except TxraftError as error:
                     if problem_in(error).code == "bad_request":
                         raise
                     failures.append(error)
+                    if (leader := _leader_in(error)) is not None and leader not in servers:
+                        servers.append(leader)
                     continue
                 self.last_asked, self._cluster = server, {"cluster_id": answer["cluster_id"]}
                 self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
@@ -401,12 +413,20 @@ class AdminClient:
 
     async def _anywhere(self, path: str) -> Answer:
         failures: list[TxraftError] = []
-        for server in self._known:
+        servers = self._known
+        for server in servers:
             self.last_asked = server
             try:
                 return await self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
             except (Unreachable, NoAnswer) as error:
                 failures.append(error)
+            except ErrorResponse as error:
+                if error.code != "quarantined":
+                    raise
+                # This server's state gives no results, as during a deployment.
+                failures.insert(0, error)
+                if (leader := _leader_in(error)) is not None and leader not in servers:
+                    servers.append(leader)
         raise failures[0]
 
     async def _health(self) -> Answer:
@@ -480,13 +500,10 @@ class AdminClient:
 
     def _next(self, server: str, failure: TxraftError) -> str:
         """Return the server to ask after `server` has failed."""
-        hint: Any = None
-        if isinstance(failure, ErrorResponse):
-            if failure.code in ("change_under_way", "outcome_unknown"):
-                return server
-            hint = read_address(failure.problem.facts.get("leader_admin_address"))
+        if isinstance(failure, ErrorResponse) and failure.code in ("change_under_way", "outcome_unknown"):
+            return server
         known = self._known
-        other = hint or known[(known.index(server) + 1) % len(known) if server in known else 0]
+        other = _leader_in(failure) or known[(known.index(server) + 1) % len(known) if server in known else 0]
         if other != server:
             # The other exceptions name the server already.
             said = f"{server}: {failure}" if isinstance(failure, ErrorResponse) else as_sentence(str(failure))

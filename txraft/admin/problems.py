@@ -230,4 +230,6 @@ def problem_of(error: BaseException) -> Problem:
         facts["leader_admin_address"] = error.admin_address or None
         if error.leader_id is None:
             kind = attrs.evolve(kind, advice=NO_LEADER)
+    elif isinstance(error, errors.Quarantined):
+        facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
     return Problem(kind, message, facts)

@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 
 from txraft.admin.cli.screen import ProgressBar
+from txraft.admin.cli.tables import printable
 from txraft.config.keys import KEYS
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
+from txraft.sessions.comparisons import Activate, decode
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer
 
@@ -129,6 +131,9 @@ def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
         if as_json:
             entry = {"index": index, "term": run.term, "kind": kind, "time_ms": run.time_ms}
             yield json.dumps({**entry, "data": base64.b64encode(data).decode()})
+        elif run.kind is EntryKind.CHECK and isinstance(code := decode(data), Activate):
+            what = f"activate code {printable(code.fingerprint)} from entry {code.first_index}"
+            yield f"{index} term {run.term} {kind} {what}"
         else:
             more = f"... ({len(data)} bytes)" if len(data) > _SHOWN_BYTES else ""
             yield f"{index} term {run.term} {kind} {repr(data[:_SHOWN_BYTES])[1:]}{more}"
