@@ -51,6 +51,7 @@ RULES = {
     "storage testing typed util",
     "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
     "typed util",
+    "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",
     "server.tap": "__version__ config errors server storage.writer util",
     "server.assembly": "admin config errors fingerprint frontend interfaces monitoring net node server storage",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",

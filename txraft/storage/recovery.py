@@ -211,18 +211,50 @@ class Recovery:
             self._write(segment, segment.stop_offset, seal)
         return RecoveredLog(self._runs, self._segments, self._checksum, self._base_index, self._commit_index)
 
-    def _recover_segment(self, sequence: int, is_last: bool) -> None:
+    def peek(self, sequences: Sequence[int]) -> list[EntryRun]:
+        """
+        Return the entries from `first_index` on, while a server may write the log. Earlier ones may come with them.
+
+        This ends at the first record that is incomplete, and skips the segments that a snapshot has replaced.
+
+        :raises DamagedLog: a segment doesn't fit the one before it, or the log begins too late.
+        :raises FileNotFoundError: the server has deleted a segment meanwhile.
+        """
+        start = len(sequences) - 1
+        while start > 0 and self._first_index_of(sequences[start]) > self._first_index:
+            start -= 1
+        for sequence in sequences[start:]:
+            segment, data = self._open_segment(sequence)
+            for payload in self._payloads(segment, data):
+                self._replay(segment, payload)
+        self._require_first_index()
+        return self._runs
+
+    def _first_index_of(self, sequence: int) -> int:
+        path = segment_path(self._log_path, sequence)
+        with closing_handle(self._files, self._files.open(path)) as handle:
+            return self._header(path, self._files.pread(handle, 0, layout.HEADER_BYTES)).first_index
+
+    def _open_segment(self, sequence: int) -> tuple[Segment, bytes]:
         path = segment_path(self._log_path, sequence)
         data, size = _read(self._files, path)
         segment = Segment(path, self._checked_header(path, sequence, data), size, 0)
         segment.last_index = segment.header.first_index - 1
         self._segments.append(segment)
-        if is_last and self._base_index >= self._first_index:
+        return segment, data
+
+    def _require_first_index(self) -> None:
+        if self._base_index >= self._first_index:
             problem = (
                 f"entries {self._first_index} to {self._base_index} are missing: the log begins at entry "
                 f"{self._base_index + 1}, and no snapshot in snapshot_dir has them"
             )
             raise DamagedLog(self._segments[0].path, 0, problem, REMEDY)
+
+    def _recover_segment(self, sequence: int, is_last: bool) -> None:
+        segment, data = self._open_segment(sequence)
+        if is_last:
+            self._require_first_index()
         for payload in self._payloads(segment, data):
             self._replay(segment, payload)
         if is_last:
@@ -238,13 +270,17 @@ class Recovery:
         record = layout.decode_record_header(segment.header, data, segment.stop_offset)
         return record is not None and record.is_seal
 
-    def _checked_header(self, path: str, sequence: int, data: bytes) -> SegmentHeader:
+    @staticmethod
+    def _header(path: str, data: bytes) -> SegmentHeader:
         try:
-            header = SegmentHeader.decode(data)
+            return SegmentHeader.decode(data)
         except BadHeader as error:
             raise DamagedLog(path, 0, str(error), REMEDY) from None
         except OtherFormat as error:
             raise other_format(path, error.args[0], layout.FORMAT_VERSION) from None
+
+    def _checked_header(self, path: str, sequence: int, data: bytes) -> SegmentHeader:
+        header = self._header(path, data)
         if problem := self._misplaced(header, sequence):
             raise DamagedLog(path, 0, problem, REMEDY)
         if not self._segments:

@@ -1,0 +1,79 @@
+"""
+Reads what a start would begin with, while the server may be running. It takes no lock, and changes nothing.
+
+It reads the beginning of the newest snapshot, and the log after it. So its cost doesn't grow with the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+import attrs
+
+from txraft.core.log import EntryKind, EntryRun
+from txraft.errors import StorageError
+from txraft.storage.files import IFileSystem, Syncs
+from txraft.storage.recovery import Recovery, find_segments
+from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.snapshots import last_entry_of, snapshot_paths
+from txraft.storage.state_file import StateFile
+from txraft.storage.stopped import Paths
+
+ATTEMPTS = 5
+"""A server that takes a snapshot deletes files. Then the next attempt finds the new snapshot."""
+
+
+@attrs.frozen
+class Peeked:
+    """
+    One moment of a data directory.
+
+    :ivar first_chunk: the machine's first chunk in the newest snapshot; None if there is none.
+    :ivar sessions: the chunks of that snapshot's table of sessions.
+    :ivar runs: the log after the snapshot. Its last entries may not be committed yet.
+    """
+
+    first_chunk: bytes | None = None
+    sessions: Sequence[bytes] = ()
+    runs: Sequence[EntryRun] = ()
+
+    def entries(self, kind: EntryKind) -> Iterator[tuple[int, bytes]]:
+        """Yield the index and the bytes of each entry of this kind."""
+        for run in self.runs:
+            if run.kind is kind:
+                yield from enumerate(run.commands, run.first_index)
+
+
+def peek(files: IFileSystem, paths: Paths) -> Peeked:
+    """
+    Return what is in a data directory; nothing if no server has used it.
+
+    :raises StorageError: a file is damaged, or this user may not read it.
+    """
+    for _ in range(ATTEMPTS):
+        try:
+            return _peek(files, paths)
+        except FileNotFoundError as error:
+            problem = StorageError(f"{error.filename}: missing")
+        except StorageError as error:
+            problem = error
+    raise problem
+
+
+def _peek(files: IFileSystem, paths: Paths) -> Peeked:
+    syncs = Syncs(files, enabled=False)
+    state = StateFile(files, syncs, paths.core_map_file).look()
+    if state is None:
+        return Peeked()
+    found, last_index, last_term = Peeked(), 0, 0
+    for path in snapshot_paths(files, paths.snapshot_dir)[-1:]:
+        with closing(SnapshotFileReader(files, path)) as reader:
+            found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)])
+        last_index, last_term = last_entry_of(path)
+    sequences = find_segments(files, paths.log_file)
+    runs = Recovery(files, syncs, paths.log_file, state[0].incarnation, last_index + 1, repair=False).peek(sequences)
+    if any(run.first_index <= last_index <= run.last_index and run.term != last_term for run in runs):
+        # The leader's snapshot replaces this log.
+        return found
+    return attrs.evolve(found, runs=[run.starting_at(last_index + 1) for run in runs if run.last_index > last_index])
