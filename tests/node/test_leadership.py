@@ -222,6 +222,16 @@ def test_a_server_that_leads_while_it_replays_transfers_the_leadership():
     assert third != "s2"
 
 
+def test_a_leader_transfers_only_when_it_has_had_no_space_for_ten_election_timeouts():
+    cluster = Ranked(1, 1, 1)
+    let_lead(cluster, "s1")
+    assert leaders_during(cluster, 4) == ["s1"]
+    fill_disk(cluster, "s1")
+    fill_disk(cluster, "s2")
+    assert leaders_during(cluster, 2.5) == ["s1"]
+    assert leaders_during(cluster, 1) == ["s1", "s3"]
+
+
 def test_a_short_replay_of_all_servers_costs_no_second_election():
     cluster = Ranked(1, 1, 1)
     restart_with_a_long_replay(cluster, *cluster.ids, seconds=0)
