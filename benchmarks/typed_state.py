@@ -4,6 +4,7 @@ Measures the snapshot and the restore of a large typed state: python benchmarks/
 The state is a dict of dataclasses with five fields, one of them a list. For each job, this prints its CPU time, that of
 its longest step, and by how much it raises the peak memory of the process. A server forks for the snapshot, so there
 the longest step is how long the child is silent. The restore runs in the server, which stalls for each step.
+The second restore also frees the state of the first.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ def read(count: int, directory: pathlib.Path) -> None:
         yield restoring.finish()
 
     replica = TypedStateMachine(Jobs)
+    gc.disable()  # A server keeps its collections short. `pauses.py` measures them.
     measure("restore", steps())
+    measure("again", steps())
     assert len(vars(replica.machine)["jobs"]) == count
 
 

@@ -157,12 +157,20 @@ class ForkerTests(TestCase):
             await self.forker.run(parent)
         self.assertFalse(self.path.exists())
 
+    async def test_a_child_goes_on_at_the_signals_that_stop_its_parent(self) -> None:
+        def job(alive: Callable[[], None]) -> bytes:
+            os.kill(os.getpid(), signal.SIGINT)
+            os.kill(os.getpid(), signal.SIGTERM)
+            return b"done"
+
+        self.assertEqual(await self.forker.run(job), b"done")
+
     async def test_signal_handlers_of_the_parent_do_not_run_in_the_child(self) -> None:
-        old = signal.signal(signal.SIGTERM, lambda *_: self.path.write_text("ran"))
+        old = signal.signal(signal.SIGUSR2, lambda *_: self.path.write_text("ran"))
         try:
-            with self.assertRaisesRegex(ChildFailed, f"^signal {int(signal.SIGTERM)}$"):
-                await self.forker.run(lambda alive: os.kill(os.getpid(), signal.SIGTERM))
+            with self.assertRaisesRegex(ChildFailed, f"^signal {int(signal.SIGUSR2)}$"):
+                await self.forker.run(lambda alive: os.kill(os.getpid(), signal.SIGUSR2))
         finally:
-            signal.signal(signal.SIGTERM, old)
+            signal.signal(signal.SIGUSR2, old)
         self.assertFalse(self.path.exists())
         self.assertEqual(signal.pthread_sigmask(signal.SIG_BLOCK, ()), set())

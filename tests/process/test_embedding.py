@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import multiprocessing
 import os
@@ -76,6 +77,19 @@ def test_a_whole_cluster_runs_in_one_program_and_starts_again(tmp_path: pathlib.
 
     assert asyncio.run(pay()) == [20, 40, 60, 60, 61]
     assert asyncio.run(pay()) == [81, 101, 121, 121, 122]
+
+
+@pytest.mark.parametrize("gc_freeze", [None, True])
+def test_the_program_keeps_its_garbage_collector_unless_it_asks(tmp_path: pathlib.Path, gc_freeze: bool | None) -> None:
+    [path] = configure(tmp_path)
+
+    async def is_frozen() -> bool:
+        async with txraft.serve(path, Bank, gc_freeze=gc_freeze) as server:
+            await server.call(Bank.deposit, "ann", 1)
+            return not any(each is server for each in gc.get_objects())
+
+    assert asyncio.run(is_frozen()) == bool(gc_freeze)
+    assert any(each is path for each in gc.get_objects())
 
 
 def test_the_program_keeps_its_signal_handlers_logging_and_files(tmp_path: pathlib.Path) -> None:

@@ -96,8 +96,8 @@ def _be_child(job: Job, parent: int, report_to: int) -> NoReturn:
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
-        # `pkill -HUP twistd` reaches the child, too.
-        for number in (signal.SIGHUP, signal.SIGUSR1):
+        # Signals for the server reach its child, too, and a clean stop needs the child's snapshot.
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
 

@@ -35,6 +35,7 @@ from txraft.net.client_tls import own_files
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
+from txraft.node.collector import COUNTING_S, Collector
 from txraft.node.forking import Forker
 from txraft.node.identity import restored_alone
 from txraft.node.reason import Reason
@@ -138,6 +139,17 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
+
+
+def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:
+    """Return the parts of a server, with a `Collector` if the key `gc_freeze` or this default asks for one."""
+    if not (by_default if config.gc_freeze is None else config.gc_freeze):
+        return server.parts
+    forker = Forker(reactor, COUNTING_S) if hasattr(os, "fork") else None
+    part = Part("gc_freeze")
+    Collector(reactor, server.node, forker).setServiceParent(part)
+    # It starts before the node reads its log and its snapshot, and stops after the node.
+    return [part, *server.parts]
 
 
 def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]]:

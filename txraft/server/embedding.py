@@ -1,8 +1,8 @@
 """
 A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
 
-A server that fails doesn't end the program. It leaves the program's event loop and signal handlers alone. It logs to
-Python's `logging`, unless the program has set up Twisted's.
+A server that fails doesn't end the program. It leaves the program's event loop, signal handlers and garbage
+collector alone. It logs to Python's `logging`, unless the program has set up Twisted's.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server import late_addresses, processes
-from txraft.server.assembly import Server, make_server
+from txraft.server.assembly import Server, make_server, with_collector
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
@@ -143,8 +143,9 @@ class RaftService(Service):
 
     def _start_server(self, plan: Plan, made: Server) -> None:
         self.node = made.node
+        parts = with_collector(made, plan.config, self._reactor, by_default=False)
         self._server = ServerService(
-            made.node, made.parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
+            made.node, parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
         )
         try:
             self._server.privilegedStartService()

@@ -161,6 +161,7 @@ def makeService(options: Options) -> IService:
     """
     from twisted.internet import reactor
 
+    from txraft.server.assembly import with_collector
     from txraft.server.service import ServerProcess
 
     assert options.plan is not None, "postOptions comes first"
@@ -169,7 +170,9 @@ def makeService(options: Options) -> IService:
         options.waiting.until(lambda: late_addresses.require_addresses(server.hosts))
     reload = Reload(options.plan.config, config_reader(options, reactor), server.effects)
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
-    return ServerProcess(reactor, server.node, server.parts, join)
+    # Without a parent, another program runs this server.
+    parts = with_collector(server, options.plan.config, reactor, by_default=options.parent is not None)
+    return ServerProcess(reactor, server.node, parts, join)
 
 
 def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Config]]:

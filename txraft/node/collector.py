@@ -1,0 +1,200 @@
+"""
+Keeps Python's garbage collector from pausing a server that has a large state.
+
+A full collection visits every object, which takes longer than an election timeout with a million records. So objects
+that have survived a collection are frozen, and later collections visit only the new ones.
+
+A frozen object is still freed when its last reference goes. A frozen cycle is not. So when the memory has doubled, a
+forked child counts the garbage. Mostly the state has just grown, and nothing needs to be done. Otherwise the server
+takes the pause of a full collection: as a follower, and at another time than the other servers.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.node.forking import IForker, has_children
+from txraft.node.memory import recent_memory_reasons, resident_bytes
+from txraft.node.node import RaftNode
+from txraft.node.why import silent_voters
+from txraft.util.clock import Periodic
+
+LOOK_S = 0.1
+"""How often to look, and how much processor time must have passed for the next collection of the new objects."""
+
+FREEZE_S = 0.003
+"""The survivors of a collection are frozen if it took this long. So a state that stays the same freezes none."""
+
+MEASURE_S = 1.0
+"""How often to measure the memory."""
+
+FEW_BLOCKS = 500_000
+"""With fewer blocks of memory, a full collection is short enough for any server at any time."""
+
+GARBAGE_PERCENT = 25
+"""A full collection must free this much of the memory to be worth its pause."""
+
+COUNTING_S = 120.0
+"""How long the child may take. A collection can't show progress."""
+
+PERIOD_MS = 10_000
+"""Each member has such a period by turns, and begins a full collection only in the first fifth of its own."""
+
+PATIENCE_S = 300.0
+"""How long a full collection waits for another leader, or for a voter that is down."""
+
+
+class Usage(NamedTuple):
+    """
+    How much memory a process uses.
+
+    :ivar blocks: about the number of its objects. Unlike its size, this falls with each object that is freed.
+    """
+
+    blocks: int
+    resident_bytes: int
+
+
+def _usage() -> Usage:
+    return Usage(sys.getallocatedblocks(), resident_bytes())
+
+
+class Collector(Periodic):
+    """
+    Decides when the garbage of this process is collected.
+
+    :param forker: None if this system can't fork. Then each doubling of the memory costs a full collection.
+    :ivar cpu_s: returns the processor time of this thread.
+    :ivar usage: returns how much memory is in use.
+    :ivar is_short_of_memory: returns whether the process is near its limit.
+    """
+
+    _log = Logger()
+
+    def __init__(self, clock: Any, node: RaftNode, forker: IForker | None) -> None:
+        super().__init__(clock, LOOK_S, self._look)
+        self.cpu_s: Callable[[], float] = time.thread_time
+        self.usage: Callable[[], Usage] = _usage
+        self.is_short_of_memory: Callable[[], object] = recent_memory_reasons
+        self._clock, self._node, self._forker = clock, node, forker
+        self._clean = Usage(0, 0)
+        """The usage when there was last known to be little garbage."""
+        self._counting: Deferred[Any] | None = None
+        self._collected_at_cpu_s = 0.0
+        # In seconds of the clock.
+        self._measure_at = 0.0
+        self._due_since: float | None = None
+
+    def startService(self) -> None:
+        gc.collect()
+        gc.freeze()
+        self._clean = self.usage()
+        super().startService()
+
+    def stopService(self) -> None:
+        """Leave the collector as Python runs it. The program may go on without the server."""
+        if self.running:
+            gc.unfreeze()
+        super().stopService()
+        if self._counting is not None:
+            self._counting.cancel()
+
+    def _look(self) -> None:
+        # Python's own schedule counts objects that are made, less those that are freed. Commands that replace records
+        # would pile up millions of new objects for one collection.
+        if (began := self.cpu_s()) >= self._collected_at_cpu_s + LOOK_S:
+            gc.collect()
+            self._collected_at_cpu_s = self.cpu_s()
+            if self._collected_at_cpu_s - began >= FREEZE_S:
+                gc.freeze()
+        now = self._clock.seconds()
+        if self._due_since is not None:
+            if (raft := self._node.live_raft()) is not None:
+                self._collect_if_harmless(raft, now - self._due_since)
+        elif now >= self._measure_at and self._counting is None:
+            self._measure_at = now + MEASURE_S
+            self._look_at_growth(self.usage(), self._clean)
+
+    def _look_at_growth(self, usage: Usage, clean: Usage) -> None:
+        is_short = usage.blocks > 1.1 * clean.blocks and self.is_short_of_memory()
+        if not is_short and usage.blocks < 2 * clean.blocks and usage.resident_bytes < 2 * clean.resident_bytes:
+            return
+        if 0 < usage.blocks < FEW_BLOCKS:
+            self._collect_all()
+        elif is_short or self._forker is None or not usage.blocks:
+            # A child would copy the memory that it visits. Only Python's own allocator counts blocks.
+            self._due_since = self._clock.seconds()
+        elif not has_children():
+            self._counting = self._forker.run(self._count_garbage)
+            self._counting.addBoth(self._counted, usage)
+
+    def _count_garbage(self, alive: Callable[[], None]) -> bytes:
+        """Return the usage before and after a full collection. This runs in a child."""
+        before = self.usage()
+        gc.unfreeze()
+        gc.collect()
+        return msgspec.msgpack.encode((before, self.usage()))
+
+    def _counted(self, outcome: bytes | Failure | None, usage: Usage) -> None:
+        self._counting = None
+        if not isinstance(outcome, Failure):
+            before, after = msgspec.msgpack.decode(outcome or b"", type=tuple[Usage, Usage])
+            if all(100 * left > (100 - GARBAGE_PERCENT) * used for used, left in zip(before, after, strict=True)):
+                # A child shares pages with its parent, and its size doesn't count all of them.
+                self._clean = Usage(after.blocks, usage.resident_bytes)
+                return
+        elif outcome.check(CancelledError):
+            return
+        self._due_since = self._clock.seconds()
+
+    def _collect_if_harmless(self, raft: Raft, waited_s: float) -> None:
+        members = sorted(raft.membership.members)
+        if not raft.membership.is_voter(raft.server_id) or len(raft.membership.voters) == 1:
+            self._collect_all()
+            return
+        # All servers apply the same commands, so all have their garbage at the same time. If a majority paused, the
+        # leader would step down.
+        period, within_ms = divmod(raft.time_ms, PERIOD_MS)
+        if members[period % len(members)] != raft.server_id or within_ms >= PERIOD_MS / 5:
+            return
+        role, is_urgent = raft.role, waited_s >= PATIENCE_S or self.is_short_of_memory()
+        if not isinstance(role, Leader):
+            if is_urgent or (raft.leader_id is not None and not silent_voters(raft)):
+                self._collect_all()
+        elif within_ms >= PERIOD_MS / 10:
+            if is_urgent:
+                self._collect_all()
+        # After a whole round, the successor has had its pause, and can stay.
+        elif is_urgent or (1000 * waited_s >= len(members) * PERIOD_MS and not silent_voters(raft)):
+            self._hand_over(role)
+
+    def _hand_over(self, leader: Leader) -> None:
+        if leader.reconfiguration.successors and leader.reconfiguration.transfer_to is None:
+            successor = leader.reconfiguration.successors[0]
+            self._log.info("this server transfers the leadership to {to}, to collect garbage", to=successor)
+            # After a failure, the next period tries again.
+            self._node.transfer_leadership(successor).addErrback(lambda _: None)
+
+    def _collect_all(self) -> None:
+        before, began = self.usage(), self.cpu_s()
+        gc.unfreeze()
+        gc.collect()
+        gc.freeze()
+        self._collected_at_cpu_s, self._due_since, self._clean = self.cpu_s(), None, self.usage()
+        if before.blocks >= FEW_BLOCKS:
+            self._log.info(
+                "a full garbage collection took {ms:.0f} ms, and freed {percent} % of all objects",
+                ms=1000 * (self._collected_at_cpu_s - began),
+                percent=max(0, 100 - 100 * self._clean.blocks // before.blocks),
+            )
