@@ -160,26 +160,32 @@ class RaftNode(Service):
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
         self.watches = Watches(server, self.query, partial(self.read_many, ()))
-        self.upgrades = Upgrades(server, machine)
-        self.snapshots = SnapshotKeeper(server, state, log_store, forker, self.snapshot_replaced_log)
-        propose, store = self.propose_check_entry, log_store.snapshots
-        self.replicas = Replicas(server, state, store, self.snapshots, self.upgrades, forker, propose, self.end_reads)
-        self.succession = Succession(server, state, self.applier, self.replicas.quarantined, self._transfer)
-        self.deployments = deployments = Deployments(
-            server, state, self.replicas, self.snapshots, self.upgrades, self.end_reads
-        )
-        inspected = self.sessions, self.snapshots, self.replicas, self.upgrades, deployments.fingerprints
-        self.inspector = Inspector(server, log_store, *inspected)
-        self.checks: list[Check] = self.inspector.checks
-        self.migrations = Migrations(server, state, self.upgrades, self.snapshots, forker)
-        self._stopping = Stopping(server, state, log_store, self.snapshots, deployments)
-        self.snapshots.on_restored = self._restored
-        self.succession.preferred += deployments.serving, deployments.confirmed, self.replicas.sources
-        self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
+        self._make_keepers(forker)
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
+
+    def _make_keepers(self, forker: IForker | None) -> None:
+        """Make the parts that look after versions, snapshots, replicas and the leadership."""
+        server, state, store = self._server, self._state, self._store
+        self.upgrades = upgrades = Upgrades(server, self.machine)
+        self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
+        snapshots.on_restored = self._restored
+        propose, end_reads = self.propose_check_entry, self.end_reads
+        self.replicas = replicas = Replicas(
+            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
+        )
+        self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, end_reads)
+        self.migrations = Migrations(server, state, upgrades, snapshots, forker)
+        self._stopping = Stopping(server, state, store, snapshots, deployments)
+        self.succession = Succession(server, state, self.applier, replicas.quarantined, self._transfer)
+        self.succession.preferred += deployments.serving, deployments.confirmed, replicas.sources
+        self.inspector = Inspector(
+            server, store, self.sessions, snapshots, replicas, upgrades, deployments.fingerprints
+        )
+        self.checks: list[Check] = self.inspector.checks
+        self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
 
     @property
     def identity(self) -> Identity:
