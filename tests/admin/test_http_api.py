@@ -204,7 +204,8 @@ def test_the_guide_names_every_error_and_only_existing_paths():
     assert len(named) >= 9
     codes = set(re.findall(r"`([a-z]+_[a-z_]+)`", text))
     client_codes = {kind.code for kind in CLIENT_KINDS.values()}
-    assert codes <= {*KINDS_BY_CODE, *client_codes, *KEYS, "leader_admin_address"}, codes
+    fields = "leader_admin_address", "machine_version", "has_active_code"
+    assert codes <= {*KINDS_BY_CODE, *client_codes, *KEYS, *fields}, codes
     # The tables of errors are complete.
     errors = re.findall(r"^\| `([a-z_]+)` \| (\d+) \|", text, re.MULTILINE)
     assert sorted(errors) == sorted((kind.code, str(kind.http_status)) for kind in KINDS_BY_CODE.values())

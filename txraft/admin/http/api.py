@@ -213,6 +213,15 @@ ROUTES = (
         schema.Rebuild,
     ),
     Route(
+        "/v1/migrate",
+        "migrate",
+        "Try a failed migration again with the same code. The verdict shows whether it fails again. Only the leader "
+        "can do this.",
+        schema.Migrating,
+        lambda ops, _: ops.migrate(),
+        schema.Fields,
+    ),
+    Route(
         "/v1/read_index",
         "read_index",
         "Return an index that covers every write acknowledged before this request. Only the leader can do this; "
