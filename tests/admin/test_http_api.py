@@ -209,4 +209,4 @@ def test_the_guide_names_every_error_and_only_existing_paths():
     # The tables of errors are complete.
     errors = re.findall(r"^\| `([a-z_]+)` \| (\d+) \|", text, re.MULTILINE)
     assert sorted(errors) == sorted((kind.code, str(kind.http_status)) for kind in KINDS_BY_CODE.values())
-    assert client_codes == {*re.findall(r"^\| `([a-z_]+)` \| [^\d]", text, re.MULTILINE)}
+    assert client_codes == {*re.findall(r"^\| `([a-z_]+)` \| [^\d]", text.partition("## Errors")[2], re.MULTILINE)}
