@@ -133,17 +133,20 @@ def check(plan: Plan) -> list[str]:
     """
     Return the lines that `--check-config` prints. Nothing is started or created.
 
-    :raises SystemExit: the server can't be made.
+    :raises SystemExit: the server can't be made, or its class doesn't fit the data.
     """
     from twisted.internet import reactor
+
+    from txraft.server.fit import check_fit
 
     config, server = plan.config, _make_or_exit(plan, reactor)
     try:
         require_own_data(config, plan.plugin.name)
+        notes = check_fit(plan, server.node.machine)
     except ConfigError as error:
         raise SystemExit(str(error)) from None
     warnings = [f"warning: {sentence}" for sentence in (*plan.warnings(), *server.warnings())]
-    return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings]
+    return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings, *notes]
 
 
 def _make_or_exit(plan: Plan, reactor: Any) -> Server:
