@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import pathlib
 import shlex
@@ -38,7 +39,11 @@ OPERATOR = "operator"
 """Name of the certificate for clients and operators."""
 POLL_S = 0.1
 LEADER_TIMEOUT_S = 30.0
-STOP_TIMEOUT_S = 15.0
+REFUSAL_S = 2.0
+"""Changed code is refused if all servers say so for this long. At first, they haven't heard from each other."""
+SLOW_STOP_S = 5.0
+"""After this time, a second Ctrl-C kills the servers. An earlier one is more likely a habit."""
+STOP_TIMEOUT_S = 300.0
 
 # Each server gets its own process group. So Ctrl-C reaches only raftctl, which stops each server once. On Linux, the
 # kernel sends the server a SIGTERM when raftctl dies (PR_SET_PDEATHSIG, 1), so that no server outlives it.
@@ -86,6 +91,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="clients and operators must encrypt, too, and need a certificate. raftctl makes one and prints how to use "
         "it. Without this option, only the servers encrypt the connections between them",
     )
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="a key of raft.conf for all servers, in this run only. Can be repeated",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -99,6 +111,7 @@ def run(options: argparse.Namespace) -> int:
         plugin = find_checked(options.machine)
         servers = plan_servers(options.dir, options.nodes, options.base_port)
         check_ports(servers)
+        is_used = any(os.path.exists(server.config_path) for server in servers)
         write_configurations(options.dir, servers, options.machine, plugin, options.tls)
         tls_dir = os.path.join(options.dir, "certs", OPERATOR) if options.tls else None
         make_http = connection.http_maker(tls_dir)
@@ -107,12 +120,20 @@ def run(options: argparse.Namespace) -> int:
     use_monotonic_clock(reactor)
     asker = Asker(make_http(reactor), reactor)
     advice = how_to_connect(options.machine, plugin, servers, tls_dir)
-    cluster = DevCluster(reactor, servers, asker, lambda line: print(line, flush=True), advice)
+    afresh = f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(options.dir)}" if is_used else ""
+    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, options.set)
     stop_with_terminal(reactor)
+    reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)
     reactor.addSystemEventTrigger("before", "shutdown", cluster.stop)
     reactor.run()
     return cluster.exit_status
+
+
+def _say(line: str) -> None:
+    # With `| tee`, Ctrl-C ends the reader first. The servers must still get the time for their snapshots.
+    with contextlib.suppress(OSError):
+        print(line, flush=True)
 
 
 def find_checked(machine: str) -> IStateMachinePlugin:
@@ -161,7 +182,7 @@ def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tl
         module, _, name = machine.partition(":")
         # The first command, or the first query if there is no command.
         example = max(methods_of(plugin.machine), key=is_command).__name__
-        then = f"After a change of {name}, stop the servers with Ctrl-C, raise its `version`, and start them again."
+        then = f"After a change of {name}, stop the servers with Ctrl-C, and start them again."
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers[:3])
     more = f", tls_dir={tls_dir!r}" if tls_dir is not None else ""
     return (
@@ -172,6 +193,12 @@ def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tl
         f"        print(machine.{example}(...))\n\n"
         f"{then}"
     )
+
+
+def handle_ctrl_c(reactor: Any, handle: Callable[[], None]) -> None:
+    """Replace the handler that a running reactor has installed. If SIGINT is ignored, it stays so."""
+    if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+        signal.signal(signal.SIGINT, lambda *_: reactor.callFromThread(handle))
 
 
 def stop_with_terminal(reactor: Any) -> None:
@@ -343,11 +370,25 @@ class DevCluster:
     Runs `servers` from `start` to `stop`. `say` prints a line, and `advice` is what it prints when all is ready.
 
     `exit_status` is 0 only if a leader was elected, and no server ended by itself.
+
+    :param afresh: how to get rid of the data of an earlier run; empty if there is none.
+    :param settings: `key=value` for all servers.
     """
 
     def __init__(
-        self, reactor: Any, servers: Sequence[Server], asker: Asker, say: Callable[[str], None], advice: str
+        self,
+        reactor: Any,
+        servers: Sequence[Server],
+        asker: Asker,
+        say: Callable[[str], None],
+        advice: str,
+        afresh: str = "",
+        settings: Sequence[str] = (),
     ) -> None:
+        self._afresh = afresh
+        self._settings = [word for setting in settings for word in ("--set", setting)]
+        self._may_kill = False
+        self._last_words: list[str] = []
         self.exit_status = 0
         self._asker = asker
         self._advice = advice
@@ -358,27 +399,40 @@ class DevCluster:
         self._processes = [ServerProcess(server, say, self._server_ended) for server in servers]
 
     def start(self) -> Deferred[None]:
-        """Start all servers. Print the table as soon as there is a leader, and all other servers know it."""
+        """Start all servers. Print the table as soon as all of them know a leader, and can serve."""
         # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         for process in self._processes:
-            arguments = ["-n", "--pidfile=", "raftcore", "--config", process.server.config_path]
-            self._reactor.spawnProcess(
-                process, sys.executable, [sys.executable, "-c", _TWISTD, *arguments], environment
-            )
+            command = [sys.executable, "-c", _TWISTD, *self._arguments(process)]
+            self._reactor.spawnProcess(process, sys.executable, command, environment)
         return Deferred.fromCoroutine(self._show_leader())
+
+    def _arguments(self, process: ServerProcess) -> list[str]:
+        return ["-n", "--pidfile=", "raftcore", "--config", process.server.config_path, *self._settings]
 
     async def _show_leader(self) -> None:
         deadline = self._reactor.seconds() + LEADER_TIMEOUT_S
-        while not self._is_stopping and self._reactor.seconds() < deadline:
+        goal_index, refused_since = 0, None
+        while not self._is_stopping:
             answers = [await self._ask(process) for process in self._processes]
-            if all(each.get("leader_id") for each in answers) and any(each["role"] == "leader" for each in answers):
-                self._has_leader = True
-                self._show_table(answers)
+            now, refusal = self._reactor.seconds(), _refusal_in(answers)
+            refused_since = (refused_since or now) if refusal else None
+            if self._is_stopping:
                 return
+            if refused_since is not None and now >= refused_since + REFUSAL_S:
+                self._give_up(refusal, self._afresh)
+            elif all(each.get("leader_id") for each in answers) and any(each["role"] == "leader" for each in answers):
+                # Only a server that has applied its log knows whether the code has changed.
+                goal_index = goal_index or max(each["last_index"] for each in answers)
+                if now >= deadline or all(_serves(each, goal_index) for each in answers):
+                    self._has_leader = True
+                    self._show_table(answers)
+                    return
+            elif now >= deadline:
+                self._give_up(
+                    f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see the servers' log lines above"
+                )
             await deferLater(self._reactor, POLL_S)
-        if not self._is_stopping:
-            self._give_up(f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see the servers' log lines above")
 
     async def _ask(self, process: ServerProcess) -> Answer:
         """Return the server's status, or nothing if it doesn't answer."""
@@ -403,30 +457,41 @@ class DevCluster:
         self.exit_status = 1
         self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
         if not self._has_leader or not any(other.is_running for other in self._processes):
-            self._give_up("stopping, because the cluster cannot run; see the servers' log lines above")
+            self._give_up("stopping, because the cluster cannot run; see the servers' log lines above", self._afresh)
         else:
-            command = ["twistd", "-n", "--pidfile=", "raftcore", "--config", process.server.config_path]
-            self._say(f"raftctl: to start it again: {shlex.join(command)}")
+            self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
 
-    def _give_up(self, why: str) -> None:
-        self._say(f"raftctl: {why}")
+    def interrupt(self) -> None:
+        """Handle Ctrl-C."""
+        if self._may_kill:
+            self._kill()
+        elif not self._is_stopping:
+            self._is_stopping = True
+            self._reactor.stop()
+
+    def _give_up(self, *lines: str) -> None:
+        """Stop. The lines come after those of the servers, where the user looks."""
+        self._last_words = [f"raftctl: {line}" for line in lines if line]
         self.exit_status = 1
         if not self._is_stopping:
             self._is_stopping = True
             self._reactor.stop()
 
     def stop(self) -> Deferred[None]:
-        """Stop every server, after a timeout by SIGKILL. Fires when all have exited."""
+        """Stop every server, and give it the time for its snapshot. Fires when all have exited."""
         self._is_stopping = True
         if not self._has_leader:
             self.exit_status = 1
         self._signal("TERM")
-        killer = self._reactor.callLater(STOP_TIMEOUT_S, self._kill)
+        timers = [self._reactor.callLater(*each) for each in ((SLOW_STOP_S, self._wait), (STOP_TIMEOUT_S, self._kill))]
         gone = DeferredList([process.ended for process in self._processes])
 
         def stopped(_: object) -> None:
-            if killer.active():
-                killer.cancel()
+            for timer in timers:
+                if timer.active():
+                    timer.cancel()
+            for line in self._last_words:
+                self._say(line)
 
         return gone.addCallback(stopped)
 
@@ -435,7 +500,31 @@ class DevCluster:
             if process.is_running:
                 process.transport.signalProcess(name)
 
+    def _wait(self) -> None:
+        self._may_kill = True
+        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them; then start the same code next time")
+
     def _kill(self) -> None:
         self.exit_status = 1
-        self._say(f"raftctl: servers still running after {STOP_TIMEOUT_S:.0f} s; killing them")
+        self._say("raftctl: killing the servers that are still running")
         self._signal("KILL")
+
+
+def _serves(status: Answer, goal_index: int) -> bool:
+    """Return whether the server with this status has applied the log up to an entry, and isn't on standby."""
+    is_active = all(member["has_active_code"] is not False for member in status["members"])
+    return (
+        is_active and status["applied_index"] >= goal_index and not _problem(status, "confirming", "past_unconfirmed")
+    )
+
+
+def _refusal_in(answers: Sequence[Answer]) -> str:
+    """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
+    sentences = [_problem(status, "past_unconfirmed") if status else "" for status in answers]
+    return sentences[0] if all(sentences) else ""
+
+
+def _problem(status: Answer, *codes: str) -> str:
+    """Return the sentence of a problem of this server itself that has one of these codes, or an empty one."""
+    own = (each for each in status["verdict"]["problems"] if status["server_id"] in each["server_ids"])
+    return next((each["sentence"] for each in own if each["code"] in codes), "")
