@@ -29,6 +29,7 @@ COMMANDS = {
     "transfer": ("txraft.admin.cli.membership", "make another server the leader"),
     "check": ("txraft.admin.cli.replicas", "compare the states of all servers now"),
     "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs"),
+    "migrate": ("txraft.admin.cli.replicas", "try a failed migration again"),
     "snapshot": ("txraft.admin.cli.backup", "take a snapshot on a server now"),
     "backup": ("txraft.admin.cli.backup", "save the state of a running cluster to a file"),
     "restore": ("txraft.admin.cli.backup", "create a new cluster from a backup"),

@@ -1,4 +1,4 @@
-"""`raftctl check` and `rebuild`: compare the states of the servers, and replace one that differs."""
+"""`raftctl check`, `rebuild` and `migrate`: compare the states of the servers, replace one, or migrate all."""
 
 from __future__ import annotations
 
@@ -35,6 +35,24 @@ def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--force", action="store_true", help="with --keep: also if SERVER is quarantined")
     connection.add_arguments(parser)
+
+
+def add_migrate_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Try a failed migration again with the same code, after you have removed the cause. Otherwise, the servers "
+        "begin a migration by themselves, once all of them have the new class or a corrected one."
+    )
+    connection.add_arguments(parser)
+
+
+def migrate(options: argparse.Namespace) -> int:
+    async def work(client: AdminClient, screen: Screen) -> int:
+        answer = await client.migrate()
+        text = f"The servers try the {answer['migration']} again. `raftctl why` shows how it goes."
+        screen.answer(answer, [tables.printable(text)])
+        return 0
+
+    return connection.run(options, work)
 
 
 def check(options: argparse.Namespace) -> int:
