@@ -21,7 +21,8 @@ OLD = pathlib.Path(bank_v1.__file__).read_text()
 NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrating import", "import")
 METHOD = "    def from_version_1(self, old: bank_v1.Bank) -> None:\n"
 RAISING = NEW.replace(METHOD, METHOD + "        old.balances.pop('ann'), old.balances['cleo']\n")
-ALONE = NEW.replace("import bank_v1\n", "").replace(NEW[NEW.index("    @migration") : NEW.index("    @command")], "")
+MIGRATION = NEW[NEW.index("    @migration") : NEW.index("    @command")]
+ALONE = NEW.replace(MIGRATION, "").replace("import bank_v1\n", "").replace(" migration,", "")
 # On a busy host, shorter timeouts cause so many elections that the cluster isn't "Healthy".
 SETTINGS = "state_machine=bank:Bank", "min_election_timeout=1000", "max_election_timeout=2000"
 HOUR = timedelta(hours=1)
@@ -163,7 +164,7 @@ def test_health_shows_a_method_that_raises_and_a_corrected_one_follows(tmp_path,
 
 def test_a_method_that_never_returns_is_ended_and_an_operator_tries_again(tmp_path, stack):
     cluster = Deployment(tmp_path, stack, "snapshot_child_timeout=3000")
-    assert "no migration has failed" in cluster.raftctl("migrate")
+    assert "No migration has failed" in cluster.raftctl("migrate")
     cluster.deploy(NEW.replace(METHOD, METHOD + "        while 'cleo' not in old.balances: pass\n"))
     cluster.wait_for("health", "must end within snapshot_child_timeout")
     cluster.old.deposit("cleo", 2000)
