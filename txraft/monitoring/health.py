@@ -157,7 +157,10 @@ class Health:
                 health.server_id in problem.server_ids and (problem.is_out or is_down)
             ):
                 return problem.sentence
-        is_ready = self._has_caught_up and self.node.inspector.server.can_serve
+        server = self.node.inspector.server
+        # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
+        is_proven = any(reason.code == "changed_code" for reason in self.node.deployments.reasons())
+        is_ready = self._has_caught_up and (server.can_serve or (is_proven and not server.is_quarantined))
         return "" if is_ready else "This server has yet to catch up with the leader."
 
     def _note_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
