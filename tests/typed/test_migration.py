@@ -136,6 +136,14 @@ def test_an_attempt_frees_the_state_that_is_no_longer_used(is_switched):
     assert [*map(bool, owners)] == [not is_switched, is_switched]
 
 
+def test_a_large_migration_gives_signs_of_life_but_not_one_for_each_record():
+    log, signs = old_bank(), []
+    log.replica.machine.owners |= {f"{key}": bank_v1.Owner("", bank_v1.Kind.PRIVATE) for key in range(10_000)}
+    log.append(log.replica.switching.begin())
+    log.replica.switching.attempt().compute(lambda: signs.append(None))
+    assert 10 < len(signs) < 200
+
+
 def with_method(method, base=bank.Bank, **options):
     return type(base.__name__, (base,), {"from_version_1": migration(**options)(method)})
 

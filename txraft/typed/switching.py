@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -260,7 +260,7 @@ class Attempt:
             vars(old).pop(name, None)
         old._position = self._position
         chunks = migrate(migration, old, successor.machine, alive)
-        parts = sorted(successor.digest(lambda _: alive()).items())
+        parts = sorted(successor.digest(_now_and_then(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
         return successor, chunks, f"{METHOD}:{digest}"
 
@@ -310,6 +310,20 @@ class Attempt:
                     for _ in range(min(len(value), PIECE_ITEMS)):
                         pop()
                     yield
+
+
+def _now_and_then(alive: Alive) -> Callable[[int], None]:
+    """Return a `progress` for a digest. A sign of life takes several times as long as the digest of a record."""
+    left = PIECE_ITEMS
+
+    def progress(count: int) -> None:
+        nonlocal left
+        left -= count
+        if left < 0:
+            left = PIECE_ITEMS
+            alive()
+
+    return progress
 
 
 def _offer_of(migration: Migration) -> str:
