@@ -98,7 +98,6 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, sk
     files = files_of_server(config.data_dir, config.core_map_file)
     store = make_store(config, InlineWriter(), InlineWriter(), machine, files)
     recovered = store.open(must_exist=True)
-    served_index = recovered.served_index
     try:
         try:
             remains = remains_of(recovered)
@@ -119,12 +118,8 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, sk
         print("\n".join(_account(plan, config)))
         if not _is_confirmed(config.cluster_name):
             raise CannotRecover("not confirmed; nothing was changed")
-        served_index = None
         carry_out(plan, store)
     finally:
-        # Opening has removed the note of a clean stop. It stays true unless this is a new cluster.
-        if served_index is not None:
-            store.note_served(served_index)
         store.close()
     print("\n".join(_next_steps(plan)))
     return 0
