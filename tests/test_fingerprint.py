@@ -126,6 +126,10 @@ def test_a_migration_and_its_imports_do_not_count(code):
     assert code(imports, method, bank_v1=BANK, marks="migration = lambda drop: lambda method: method") == code()
 
 
+def test_a_forgotten_import_of_the_decorator_does_not_count(code):
+    assert code(("bank.py", "Machine, command", "Machine, command, migration")) == code()
+
+
 def test_a_deep_expression_and_a_long_number_have_a_fingerprint(code):
     assert code(("rules.py", "1000", f"{' + '.join('1' * 600)} + 0x{'f' * 5000}")) != code()
 

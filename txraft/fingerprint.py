@@ -214,7 +214,7 @@ def _prune(tree: ast.Module) -> None:
         if isinstance(node, _WITH_DOCSTRING):
             migrations += [each for each in node.body if _is_migration(each)]
             node.body = [each for each in node.body if not _is_migration(each) and not _is_text(each)]
-    unused = _names_in(migrations) - _names_in([tree])
+    unused = {"migration", *_names_in(migrations)} - _names_in([tree])
     for node in tree.body:
         if isinstance(node, ast.Import | ast.ImportFrom):
             node.names = [alias for alias in node.names if _bound_by(alias) not in unused]

@@ -159,7 +159,7 @@ class Health:
                 return problem.sentence
         server = self.node.inspector.server
         # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
-        is_proven = any(reason.code == "changed_code" for reason in self.node.deployments.reasons())
+        is_proven = self.node.deployments.is_proven
         is_ready = self._has_caught_up and (server.can_serve or (is_proven and not server.is_quarantined))
         return "" if is_ready else "This server has yet to catch up with the leader."
 

@@ -111,7 +111,7 @@ class Deployments:
         self._settled: Leader | None = None
         """The leadership of this server that may append commands."""
         self._activating: Leader | None = None
-        self._is_handing_over = self._is_proven = self._needs_snapshot = False
+        self._is_handing_over = self._has_agreed = self._needs_snapshot = False
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
         """The last reason, since when it holds, and whether the log has it."""
@@ -120,6 +120,14 @@ class Deployments:
     def is_enabled(self) -> bool:
         """Whether these rules apply. A machine needs digests for them."""
         return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether this server is on standby, and a rollout may go on: it has agreed with a server that serves."""
+        raft = self._server.raft
+        if raft is None or not (self._state.is_foreign and self._has_agreed):
+            return False
+        return any(each.serves for each in self._others(raft).values())
 
     @property
     def holds_state(self) -> bool:
@@ -342,9 +350,9 @@ class Deployments:
         if not state.doubt_index and last.result is Result.DIFFERS:
             self._replicas.confirmation = last = Confirmation()
         if last.result is Result.DIFFERS:
-            self._is_proven = False
+            self._has_agreed = False
         elif state.is_foreign and not self._server.is_replaying:
-            self._is_proven |= not state.doubt_index or (
+            self._has_agreed |= not state.doubt_index or (
                 last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
             )
 
@@ -359,7 +367,7 @@ class Deployments:
             return "" if self._differs else "snapshot"
         if is_urgent and last.result in (Result.INCOMPARABLE, Result.FAILED):
             return "snapshot"
-        return "check" if is_urgent or not self._is_proven else ""
+        return "check" if is_urgent or not self._has_agreed else ""
 
     @property
     def _differs(self) -> bool:
@@ -415,7 +423,7 @@ class Deployments:
             yield self._why_on_standby(raft, active)
 
     def _why_on_standby(self, raft: Raft, active: Activate) -> Reason:
-        state, last, others = self._state, self._replicas.confirmation, self._others(raft)
+        state, last = self._state, self._replicas.confirmation
         changes = texts.changes(state.code, active)
         parts = last.parts if last.result is Result.DIFFERS else ()
         if self._server.is_unconfirmed and not self._replicas.holds_state and not self._witnesses(raft):
@@ -424,7 +432,7 @@ class Deployments:
         if self._differs:
             sentence = texts.difference(changes, parts, raft.server_id, state.fingerprint)
             return Reason("code_differs", sentence, is_out=True)
-        if state.is_foreign and self._is_proven and any(each.serves for each in others.values()):
+        if self.is_proven:
             return Reason("changed_code", texts.standby(changes), grace_s=USUAL_ROLLOUT_S)
         return Reason("confirming", texts.confirming(changes), is_out=True)
 
