@@ -120,6 +120,11 @@ def test_two_modules_that_change_places_are_other_code(code):
     assert code(one, a="LIMIT = 1", b="LIMIT = 2") != code(other, a="LIMIT = 1", b="LIMIT = 2")
 
 
+def test_a_dotted_import_covers_the_packages_that_it_binds(code):
+    dotted = ("bank.py", "import rules", "import rules, fees.table")
+    assert code(dotted) != code(dotted, ("fees/__init__.py", "", "LIMIT = 5"))
+
+
 def test_a_migration_and_its_imports_do_not_count(code):
     imports = ("bank.py", "import attrs\n", "import attrs\nimport bank_v1\nfrom marks import migration\n")
     method = ("bank.py", "    total: int\n", f"    total: int\n{MIGRATION}")

@@ -152,6 +152,10 @@ class _Project:
             except ImportError:
                 return []
         for alias in node.names:
+            if not package and not alias.asname:
+                # `import a.b.c` also gives access to what `a` and `a.b` define.
+                parents = [_find(alias.name[:at]) for at, letter in enumerate(alias.name) if letter == "."]
+                numbers += [self.add(each) for each in parents if each is not None and self.has(each)]
             module = _find(f"{package}.{alias.name}" if package else alias.name)
             spec = module or _find(package)
             if spec is not None and self.has(spec):
