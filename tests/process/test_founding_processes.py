@@ -17,7 +17,7 @@ from txraft.client import connect
 from txraft.errors import Unavailable
 
 pytestmark = pytest.mark.process
-long = pytest.mark.long
+long, soak = pytest.mark.long, pytest.mark.soak
 
 BANK = "state_machine=tests.support.client_bank:Bank"
 
@@ -93,7 +93,8 @@ def are_empty(servers):
 
 
 @pytest.mark.parametrize(
-    ("old", "new"), [(1, 2), *(pytest.param(*sizes, marks=long) for sizes in [(3, 1), (3, 2), (1, 4), (2, 3)])]
+    ("old", "new"),
+    [(1, 2), pytest.param(3, 1, marks=long), *(pytest.param(*each, marks=soak) for each in [(3, 2), (1, 4), (2, 3)])],
 )
 def test_servers_that_a_longer_list_names_wait_and_can_be_added(machines, old, new):
     everybody = machines(old + new)
@@ -112,7 +113,7 @@ def test_servers_that_a_longer_list_names_wait_and_can_be_added(machines, old, n
 
 
 @long
-@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
 def test_a_wiped_server_and_those_that_were_away_elect_no_leader_without_the_acknowledged_write(machines, size):
     everybody = machines(size)
     (wiped, *holders), away = everybody[: size // 2 + 1], everybody[size // 2 + 1 :]
@@ -138,7 +139,7 @@ def test_a_wiped_server_and_those_that_were_away_elect_no_leader_without_the_ack
 
 
 @long
-@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
 def test_a_wiped_majority_waits_and_is_added_after_a_recovery(machines, size):
     *wiped, last = everybody = machines(size)
     start(everybody, everybody)
@@ -166,7 +167,7 @@ def recover(server):
     assert done.returncode == 0 and "Done" in done.stdout, done
 
 
-@pytest.mark.parametrize("size", [3, pytest.param(5, marks=long)])
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
 def test_why_names_a_missing_server_and_bootstrap_leaves_it_out(machines, size):
     *early, late = everybody = machines(size)
     start(early, everybody)
@@ -200,7 +201,7 @@ def resume(servers):
 
 
 @long
-@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("size", [3, pytest.param(5, marks=soak)])
 def test_a_list_of_one_that_has_lost_its_disk_stops_when_its_cluster_reaches_it(machines, size):
     first, others = grown_from_one(machines, size)
     start([first], [first])
