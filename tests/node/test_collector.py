@@ -6,6 +6,7 @@ import gc
 import itertools
 import weakref
 
+import attrs
 import pytest
 from twisted.internet.defer import fail, succeed
 
@@ -122,6 +123,33 @@ def test_garbage_is_collected_by_one_follower_after_the_other(hosts, cause):
     times = sorted(host.pauses[0][0] for host in everybody)
     assert min(after - before for before, after in itertools.pairwise(times)) > PERIOD_S / 2
     assert cluster.leader().raft.term == term + 1
+
+
+def test_a_leader_with_a_priority_leads_again_soon_after_its_collection(hosts, monkeypatch):
+    settings = Cluster._node_settings
+
+    def ranked(cluster, server):
+        return attrs.evolve(settings(cluster, server), leader_priority=1 + (server.server_id == "s1"))
+
+    monkeypatch.setattr(Cluster, "_node_settings", ranked)
+    cluster, everybody = hosts()
+    [first] = [host for host in everybody if host.node is cluster.node("s1")]
+    assert cluster.run_until(lambda: cluster.leader() is first.node, 2 * PERIOD_S)
+    first.garbage = FEW_BLOCKS
+    assert cluster.run_until(lambda: bool(first.pauses), 7 * PERIOD_S)
+    assert [role for _, role in first.pauses] == ["follower"]
+    assert cluster.run_until(lambda: cluster.leader() is first.node, 3 * PERIOD_S)
+
+
+def test_a_leader_that_no_other_server_may_replace_stays_and_collects_late(hosts, monkeypatch):
+    monkeypatch.setattr(module, "PATIENCE_S", 7 * PERIOD_S)
+    cluster, (leader, *_) = hosts()
+    term = leader.node.raft.term
+    for node in cluster.running():
+        node.succession.preferred.insert(0, lambda: [leader.node.settings.server_id])
+    leader.garbage = FEW_BLOCKS
+    cluster.run(11 * PERIOD_S)
+    assert ([role for _, role in leader.pauses], leader.node.raft.term) == (["leader"], term)
 
 
 def test_while_a_voter_is_down_a_collection_waits_but_not_for_ever(hosts, monkeypatch):

@@ -177,14 +177,8 @@ class Collector(Periodic):
                 self._collect_all()
         # After a whole round, the successor has had its pause, and can stay.
         elif is_urgent or (1000 * waited_s >= len(members) * PERIOD_MS and not silent_voters(raft)):
-            self._hand_over(role)
-
-    def _hand_over(self, leader: Leader) -> None:
-        if leader.reconfiguration.successors and leader.reconfiguration.transfer_to is None:
-            successor = leader.reconfiguration.successors[0]
-            self._log.info("this server transfers the leadership to {to}, to collect garbage", to=successor)
             # After a failure, the next period tries again.
-            self._node.transfer_leadership(successor).addErrback(lambda _: None)
+            self._node.succession.step_aside("it has to pause for a garbage collection")
 
     def _collect_all(self) -> None:
         before, began = self.usage(), self.cpu_s()

@@ -8,6 +8,7 @@ Each server tells its leader whether it is ready, and its priority. Only a ready
 2. Other servers are preferred, such as the sources of a rebuild. The reasons below never leave the preferred servers.
 3. It is much slower than a successor. If all are slow, nothing changes.
 4. A successor has a higher `leader_priority`, and has been ready for a while.
+5. It is about to pause, and asks for a transfer: see `Succession.step_aside`.
 
 Servers before release 0.4 say nothing of readiness or priority. They count as ready, with the default priority. But the
 leadership never goes to one of them for its priority, since it may be replaying.
@@ -181,6 +182,14 @@ class Succession:
             lambda _: None,
             lambda failure: self._log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()),
         )
+
+    def step_aside(self, why: str) -> None:
+        """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
+        leader = self._leader
+        if leader is None or self.planned is not None or leader.reconfiguration.transfer_to is not None:
+            return
+        if candidates := self._candidates(leader):
+            self.planned, self.has_work = _Transfer(candidates[0], why, self._clock.seconds()), True
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
         """Return a sentence if a transfer that an operator orders now won't last."""
