@@ -259,6 +259,14 @@ def test_the_cluster_is_not_healthy_until_a_restarted_server_has_caught_up():
     assert (cluster.agreed().state, cluster.why_not_ready(slow)) == ("healthy", "")
 
 
+def test_a_long_replay_is_not_blamed_on_slow_commands():
+    cluster = Watched()
+    slow, other = cluster.followers
+    restart_with_a_long_replay(cluster, slow, seconds=12)
+    cluster.run(9)
+    assert [problem.code for problem in cluster.verdict(other).problems] == ["replaying"]
+
+
 def test_a_server_that_stays_overloaded_does_not_replay_for_ever():
     cluster = Ranked(1, 1, 1)
     let_lead(cluster, "s1")

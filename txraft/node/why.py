@@ -68,7 +68,8 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
     """Yield late heartbeats, and a state machine that is behind."""
     for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason("late_heartbeats", sentence, server_id)
-    if raft.applied_index < min(raft.commit_index, raft.log.durable_index):
+    # A replay has a reason of its own, and is no sign of slow commands.
+    if raft.applied_index < min(raft.commit_index, raft.log.durable_index) and not server.is_replaying:
         what = _entries(raft.applied_index + 1, raft.commit_index)
         yield _waits("slow_machine", f"The state machine is behind: {what} committed but not applied yet.")
 
