@@ -75,6 +75,14 @@ def test_it_is_ignored_if_the_server_has_data_and_else_refused(tmp_path):
     assert parse(tmp_path, "data_dir=data", TXRAFT_SERVER="10.0.0.1,10.0.0.2").warnings == (IGNORED,)
 
 
+def test_the_refusal_does_not_tell_a_server_that_should_join_to_set_servers(tmp_path):
+    """If it listed only itself, it would begin a cluster of its own."""
+    with pytest.raises(ExceptionGroup) as caught:
+        parse(tmp_path, "", TXRAFT_SERVER="10.0.0.1:8877")
+    [error] = caught.value.exceptions
+    assert str(error).endswith("If it is for another program, unset it for this server's first start")
+
+
 @pytest.mark.parametrize(("text", "variables"), [("server=a", {}), ("", {"TXRAFT_DATADIR": "a"})])
 def test_other_typos_are_still_refused(tmp_path, text, variables):
     give_data(tmp_path / "raft-data")

@@ -395,7 +395,7 @@ class _Reading:
                 self.warnings.append(str(ConfigError(problem, variable.where)))
             else:
                 problem = (
-                    f"unknown variable; did you mean {PREFIX}SERVERS? If it is for another program, set `servers` "
+                    f"unknown variable; did you mean {PREFIX}SERVERS? If it is for another program, unset it "
                     "for this server's first start"
                 )
                 self.problems.append(ConfigError(problem, variable.where))
