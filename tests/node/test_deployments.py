@@ -251,6 +251,29 @@ def test_a_new_member_does_not_keep_its_replay_of_the_old_codes_entries():
     assert world.node("s4").snapshots.status().received == 1
 
 
+def test_a_new_member_with_changed_code_is_not_judged_by_calls_from_before_it_came():
+    world = with_a_past(passive=1, log_keep_entries=1000)
+    world.start("s4", capped)
+    world.cluster.elect().change_membership(Change(voters=("s4",)))
+    world.wait(lambda: "changed_code" in world.reasons("s4") and snapshots_received(world), 10)
+    world.sell(5000)
+    world.wait(lambda: "code_differs" in world.reasons("s4"), 10)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.05, 0.165])
+def test_the_last_two_servers_with_the_old_code_may_stop_together(delay_s):
+    world = with_a_past(size=5)
+    for name in ("s1", "s2", "s3"):
+        world.deploy(name, capped)
+    world.keep_selling([1], pause_s=0.1)
+    world.goes_on()
+    leader = world.cluster.elect()
+    leader.leave().addCallback(lambda _: leader.stopService())
+    world.run(delay_s)
+    world.stop(*({"s4", "s5"} - {leader.raft.server_id}))
+    world.goes_on(3)
+
+
 def test_servers_with_another_kind_of_digest_take_a_snapshot_from_the_last_old_one(monkeypatch):
     monkeypatch.setattr(Witness, "digest_method", property(lambda witness: witness.code.fingerprint))
     world = with_a_past()

@@ -43,14 +43,14 @@ def difference(where: str, parts: Sequence[str], server_id: str, fingerprint: st
     )
 
 
-def refusal(where: str, parts: Sequence[str], fingerprint: str, is_alone: bool) -> str:
+def refusal(where: str, parts: Sequence[str], fingerprint: str, missing: Sequence[str]) -> str:
     found = f"The result differs in {', '.join(parts)}" if parts else "Nothing confirms the result"
-    others = "" if is_alone else " Or start a server that has stopped cleanly."
+    others = f" If {', '.join(missing)} has stopped cleanly, it is enough to start that." if missing else ""
     return (
-        f"The code has changed{where}, and had to apply commands that the old code has acknowledged. {found}, so this "
-        f"server serves nothing. No data is lost. Start the old code once, and stop it with Ctrl-C or SIGTERM when it "
-        f"serves. Then start the new code.{others} To keep what the new code computes, although that can change "
-        f"acknowledged results, start with {_flag(fingerprint)}. {_PAGE}"
+        f"The code has changed{where}, and had to apply commands that the old code may have acknowledged. {found}, so "
+        "this server serves nothing. No data is lost. Start the old code once, and stop it with Ctrl-C or SIGTERM "
+        f"when it serves. Then start the new code.{others} To keep what the new code computes, although that can "
+        f"change acknowledged results, start with {_flag(fingerprint)}. {_PAGE}"
     )
 
 

@@ -106,7 +106,9 @@ class Deployments:
         replicas.witnesses = self._witnesses
         self._peers: dict[str, tuple[float, Standing]] = {}
         self._sent: tuple[float, object] = 0.0, None
-        self._served_index = 0
+        self._served_index, self._leaves_at = 0, 0.0
+        self._is_new = False
+        """Whether this server has started empty, and has yet to get the cluster's state."""
         self._served_under: Activate | None = None
         self._settled: Leader | None = None
         """The leadership of this server that may append commands."""
@@ -144,6 +146,7 @@ class Deployments:
     def start(self, raft: Raft, served_index: int | None) -> None:
         """:param served_index: see `Recovered`."""
         self._served_index = raft.log.last_index if served_index is None else served_index
+        self._is_new = raft.log.last_index == 0
         self.note(raft)
 
     def receive(self, sender: str, payload: bytes) -> bool:
@@ -300,21 +303,23 @@ class Deployments:
 
         The last server with the active code stops taking commands, and lets another server confirm its state.
         """
-        self.is_leaving, raft = True, self._server.live_raft()
+        raft, now = self._server.live_raft(), self._clock.seconds()
+        if not self.is_leaving:
+            self.is_leaving, self._leaves_at = True, now + 2 * self._server.settings.heartbeat_rate / 1000
         if raft is None or self._table.code is None:
             return True
         self._tell(raft)
-        if not isinstance(leader := raft.role, Leader) or not self._state.is_trusted:
-            return True
-        others = self._others(raft)
         voters = {
-            server_id: others[server_id]
-            for server_id in self._up(leader)
-            if server_id in others and raft.membership.is_voter(server_id) and not others[server_id].is_leaving
+            server_id: each
+            for server_id, each in self._others(raft).items()
+            if raft.membership.is_voter(server_id) and not each.is_leaving
         }
         is_deploying = any(each.fingerprint != self._state.fingerprint for each in voters.values())
-        if not is_deploying or any(each.serves for each in voters.values()):
+        if not is_deploying or not self._state.is_trusted:
             return True
+        if not isinstance(leader := raft.role, Leader) or any(each.serves for each in voters.values()):
+            # Another server with the active code may get its signal a moment later. One of the two is the last then.
+            return now >= self._leaves_at
         if not self._is_handing_over:
             self._log.info("this is the last server with the active code; it lets the others confirm their states")
             self._is_handing_over = True
@@ -349,6 +354,7 @@ class Deployments:
         state, last = self._state, self._replicas.confirmation
         if not state.doubt_index and last.result is Result.DIFFERS:
             self._replicas.confirmation = last = Confirmation()
+        self._is_new &= not self._has_agreed
         if last.result is Result.DIFFERS:
             self._has_agreed = False
         elif state.is_foreign and not self._server.is_replaying:
@@ -375,9 +381,9 @@ class Deployments:
         state = self._state
         if not state.doubt_index or self._replicas.confirmation.result is not Result.DIFFERS:
             return False
-        # Without a snapshot, the log would soon be too long to take more entries, and this server's vote is needed.
-        takes_snapshot = self._is_accepted or self._snapshots.limit.is_reached or self._replicas.rebuild_index
-        return state.is_foreign and not takes_snapshot
+        # A new member has replayed calls from before the deployment. A full log would soon cost this server's vote.
+        needs_snapshot = self._is_new or self._snapshots.limit.is_reached
+        return state.is_foreign and not (needs_snapshot or self._is_accepted or self._replicas.rebuild_index)
 
     def _help_others(self, raft: Raft) -> None:
         wishes = {server_id: each.wants for server_id, each in self._others(raft).items()}
@@ -427,7 +433,8 @@ class Deployments:
         changes = texts.changes(state.code, active)
         parts = last.parts if last.result is Result.DIFFERS else ()
         if self._server.is_unconfirmed and not self._replicas.holds_state and not self._witnesses(raft):
-            sentence = texts.refusal(changes, parts, state.fingerprint, is_alone=len(raft.membership.members) == 1)
+            missing = sorted({*raft.membership.members} - {raft.server_id, *self._others(raft)})
+            sentence = texts.refusal(changes, parts, state.fingerprint, missing)
             return Reason("past_unconfirmed", sentence, is_out=True)
         if self._differs:
             sentence = texts.difference(changes, parts, raft.server_id, state.fingerprint)
