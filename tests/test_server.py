@@ -52,6 +52,7 @@ class Node:
     """As much of a member without a leader as `FrontEnd` asks for."""
 
     settings = NodeSettings(server_id="a:1")
+    deployments = SimpleNamespace(is_starting=lambda raft: raft.leader_id is None)
 
     def __init__(self, *members: str) -> None:
         self.raft = SimpleNamespace(server_id="a:1", leader_id=None, membership=SimpleNamespace(members=members))

@@ -91,6 +91,9 @@ class Node:
     def submit_in_session(self, entry: bytes, longest: int, waiter: Any) -> None:
         self.submit_read(decode_entry(entry), waiter)
 
+    def catch_up(self) -> Deferred[Any]:
+        return self.read_many(())
+
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask_together(requests)
 

@@ -7,7 +7,7 @@ from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, guarded, renamed
 from txraft.core.change import Change
-from txraft.errors import CheckRefused, SnapshotRefused, WrongVersion
+from txraft.errors import ChangeRefused, CheckRefused, SnapshotRefused, WrongVersion
 from txraft.fingerprint import code_of
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world import server as simulated
@@ -272,6 +272,47 @@ def test_the_last_two_servers_with_the_old_code_may_stop_together(delay_s):
     world.run(delay_s)
     world.stop(*({"s4", "s5"} - {leader.raft.server_id}))
     world.goes_on(3)
+
+
+def test_the_last_server_with_the_active_code_is_removed_only_after_its_stop():
+    world = with_a_past()
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+    world.keep_selling([1])
+    world.goes_on()
+    outcomes = []
+    world.node("s3").change_membership(Change(removed=("s3",))).addBoth(outcomes.append)
+    assert outcomes.pop().check(ChangeRefused)
+    world.stop("s3")
+    world.goes_on(2)
+    world.cluster.elect().change_membership(Change(removed=("s3",))).addBoth(outcomes.append)
+    world.wait(lambda: outcomes)
+    assert outcomes[0].voters == ("s1", "s2")
+
+
+def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monkeypatch):
+    class Earlier(World):
+        def active(self, name):
+            return True
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Witness, "code", None)
+        world = Earlier(size=1)
+        for _ in range(50):
+            world.sell(5000)
+        world.kill("s1")
+    world.start("s1")
+    world.wait(lambda: World.active(world, "s1"))
+    world.kill("s1")
+    # Until the replay reaches the activation, its answers differ without being in doubt.
+    world.cluster.record.require_table = lambda *facts: None
+    world.cluster.servers["s1"].apply_seconds = 0.1
+    world.start("s1", capped)
+    world.wait(lambda: world.cluster.servers["s1"].machine.machine.total)
+    world.stop("s1")
+    world.cluster.servers["s1"].apply_seconds = 0
+    world.start("s1", first)
+    world.check(first)
 
 
 def test_servers_with_another_kind_of_digest_take_a_snapshot_from_the_last_old_one(monkeypatch):

@@ -66,6 +66,9 @@ class LocalNode:
     def propose(self, command: bytes) -> Deferred[Any]:
         return self.propose_many([command]).addCallback(lambda results: results[0])
 
+    def catch_up(self) -> Deferred[Any]:
+        return self.read_many(())
+
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask("read", list(requests), lambda requests: list(map(self.machine.query, requests)))
 

@@ -94,6 +94,12 @@ def confirm(
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_WITNESS)
 
 
+def awaits_other_code(raft: Raft, fingerprint: str, changed_index: int) -> bool:
+    """Return whether an entry that is yet to be applied will show that other code was active at `changed_index`."""
+    activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
+    return any(each.first_index <= changed_index and each.fingerprint != fingerprint for each in activations)
+
+
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
     """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
     log = raft.log

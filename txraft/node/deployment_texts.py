@@ -10,6 +10,11 @@ from txraft.sessions.comparisons import Activate
 _MAX_MODULES = 5
 _PAGE = "See docs/deploy.md."
 
+LAST_CONFIRMED_STATE = (
+    "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
+    "back. Keep its data, and start it with the old code or the new one"
+)
+
 
 def changes(own: Code | None, active: Activate) -> str:
     """Return the names of this server's modules that the active code lacks, in parentheses; empty if there are none."""
@@ -35,21 +40,27 @@ def confirming(where: str) -> str:
 
 def difference(where: str, parts: Sequence[str], server_id: str, fingerprint: str) -> str:
     return (
-        f"This server's changed code{where} gives another state than the active code, in {', '.join(parts)}. So it "
-        "gives clients no results. The data is safe on the servers with the old code: stop the deployment. To go back, "
-        "start the old code here. If this server was killed, start the old code once and stop it, and then deploy "
-        "again. If calls meet the change, guard it with `self.version`, or write a migration. To take the others' "
-        f"state and go on, run `raftctl rebuild {server_id}`, or start with {_flag(fingerprint)}. {_PAGE}"
+        f"This server's changed code{where} gives another state than the active code, in {', '.join(parts)}. No client "
+        "has seen that state. Stop the deployment, and start the old code here; after a crash, it is enough to start "
+        "it once and stop it. If calls meet the change, guard it with `self.version`, or write a migration. To take "
+        f"the others' state and go on, run `raftctl rebuild {server_id}`, or start with {_flag(fingerprint)}. {_PAGE}"
+    )
+
+
+def last_with_active_code(server_ids: Sequence[str]) -> str:
+    return (
+        f"only {', '.join(server_ids)} has the active code, and the other voters would be left with unconfirmed "
+        "states. Stop it with SIGTERM first, which lets the new code take over, and then repeat this"
     )
 
 
 def refusal(where: str, parts: Sequence[str], fingerprint: str, missing: Sequence[str]) -> str:
     found = f"The result differs in {', '.join(parts)}" if parts else "Nothing confirms the result"
-    others = f" If {', '.join(missing)} has stopped cleanly, it is enough to start that." if missing else ""
+    others = f"If {', '.join(missing)} has stopped cleanly, starting it is enough. " if missing else ""
     return (
         f"The code has changed{where}, and had to apply commands that the old code may have acknowledged. {found}, so "
-        "this server serves nothing. No data is lost. Start the old code once, and stop it with Ctrl-C or SIGTERM "
-        f"when it serves. Then start the new code.{others} To keep what the new code computes, although that can "
+        f"this server serves nothing. No data is lost. {others}Start the old code once, and stop it with Ctrl-C or "
+        f"SIGTERM when it serves. Then start the new code. To keep what the new code computes, although that can "
         f"change acknowledged results, start with {_flag(fingerprint)}. {_PAGE}"
     )
 

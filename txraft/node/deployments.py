@@ -27,12 +27,13 @@ from collections.abc import Callable, Collection, Iterator
 import msgspec
 from twisted.logger import Logger
 
+from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.messages import Report
 from txraft.core.raft import Raft
-from txraft.errors import Quarantined, Refusal, WrongVersion
+from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
 from txraft.node import deployment_texts as texts
 from txraft.node.confirmation import Confirmation, Result
 from txraft.node.local_server import LocalServer, Phase
@@ -297,6 +298,14 @@ class Deployments:
             return None
         return self._witnesses(raft) + ([] if self._state.doubt_index else [raft.server_id])
 
+    def require_successor(self, raft: Raft, change: Change) -> None:
+        """:raises ChangeRefused: the change would take out the last voters with the active code."""
+        others = {name: each for name, each in self._others(raft).items() if raft.membership.is_voter(name)}
+        serving = [raft.server_id] * self._state.is_trusted + [name for name, each in others.items() if each.serves]
+        is_deploying = any(each.fingerprint != self._state.fingerprint for each in others.values())
+        if self._table.code and is_deploying and serving and {*serving} <= {*change.removed, *change.learners}:
+            raise ChangeRefused(texts.last_with_active_code(serving))
+
     def hand_over(self) -> bool:
         """
         Prepare a stop. Call this again and again, until it returns True.
@@ -327,7 +336,10 @@ class Deployments:
         if not self._replicas.check_at_once(raft):
             return False
         is_ready = any(each.is_confirmed and server_id in leader.successors() for server_id, each in voters.items())
-        return is_ready or all(each.differs for each in voters.values())
+        is_alone = all(each.differs for each in voters.values())
+        if is_alone:
+            self._log.warn(texts.LAST_CONFIRMED_STATE)
+        return is_ready or is_alone
 
     # -- each tick
 

@@ -511,6 +511,7 @@ class RaftNode(Service):
         """
         try:
             leader = self._server.leadership()
+            self.deployments.require_successor(leader.raft, change)
         except Refusal as refusal:
             return fail(refusal)
         if dry_run:

@@ -21,6 +21,7 @@ from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
+from txraft.node.confirmation import awaits_other_code
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshot_taking import SnapshotTaker, TakingStatus
@@ -238,7 +239,9 @@ class SnapshotKeeper:
         if self.is_rebuilding():
             # It would pass for the snapshot that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
-        if self._state.doubt_index:
+        raft, state = self._server.raft, self._state
+        assert raft is not None
+        if state.doubt_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
         return self.describe()
 
