@@ -291,18 +291,15 @@ def test_the_last_server_with_the_active_code_is_removed_only_after_its_stop():
 
 
 def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monkeypatch):
-    class Earlier(World):
-        def active(self, name):
-            return True
-
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(Witness, "code", None)
-        world = Earlier(size=1)
+        earlier_release.setattr(World, "active", lambda world, name: True)
+        world = World(size=1)
         for _ in range(50):
             world.sell(5000)
         world.kill("s1")
     world.start("s1")
-    world.wait(lambda: World.active(world, "s1"))
+    world.wait(lambda: world.active("s1"))
     world.kill("s1")
     # Until the replay reaches the activation, its answers differ without being in doubt.
     world.cluster.record.require_table = lambda *facts: None
