@@ -22,7 +22,7 @@ from txraft.kv.store.machine import CORRUPT
 from txraft.sessions.users import User
 
 STEPS = 20_000_000
-"""As in version 3. The default takes six times as long to reach; test_kv_steps.py has that."""
+"""As in version 3. The default takes far longer to reach; test_kv_steps.py has that."""
 WORK, MEMORY = b"the limit of 20000000 steps of work", b"the limit of 64 MiB of memory"
 ENDLESS = ("EVAL", "while true do end", 0)
 READER = User("reader", may_write=False)

@@ -82,7 +82,8 @@ def test_the_same_entries_succeed_from_the_entry_that_begins_version_4():
 @pytest.mark.parametrize(
     "arguments",
     [
-        "'ZADD', 'ranking', i, 'member:' .. i",
+        "'ZADD', 'ranking', 'INCR', i, 'member:' .. i",
+        pytest.param("'ZINCRBY', 'ranking', 1.5, 'member:' .. i", marks=pytest.mark.long),
         pytest.param("'SET', 'k' .. i, i, 'EX', 100", marks=pytest.mark.long),
         pytest.param("'HSET', 'user:' .. i, 'name', 'x' .. i, 'age', i", marks=pytest.mark.long),
         pytest.param("'APPEND', 'k' .. i, 'x'", marks=pytest.mark.long),
@@ -96,8 +97,8 @@ def test_a_script_can_make_60000_calls(arguments):
 def test_the_budget_of_version_4_never_changes():
     machine = machine_after(upgrade(4))
     result = apply(machine, script("while true do for i = 1, 1e5 do end redis.call('incr', 'n') end"))
-    assert result.text.startswith(stopped_at(120_000_000))
-    assert machine.get(b"n") == b"1162"
+    assert result.text.startswith(stopped_at(130_000_000))
+    assert machine.get(b"n") == b"1258"
 
 
 def test_a_lower_limit_counts_for_scripts_transactions_and_queries_and_survives_a_snapshot():
@@ -141,10 +142,10 @@ def test_a_new_cluster_begins_with_version_3_while_a_member_may_run_0_3():
 
 
 def test_the_key_takes_only_a_number_up_to_the_default():
-    for text, value in (("", None), ("20000000", 20_000_000), ("120000000", MAX_WORK)):
+    for text, value in (("", None), ("20000000", 20_000_000), ("130000000", MAX_WORK)):
         assert parse_options({"kv_max_script_steps": text}).max_script_steps == value
-    for text in ("0", "60000", "120000001", "much"):
-        with pytest.raises(ConfigError, match=rf"kv_max_script_steps={text} .*1000000 to 120000000"):
+    for text in ("0", "60000", "130000001", "much"):
+        with pytest.raises(ConfigError, match=rf"kv_max_script_steps={text} .*1000000 to 130000000"):
             parse_options({"kv_max_script_steps": text})
 
 

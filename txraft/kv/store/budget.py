@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from txraft.kv.store.interpreter import Interpreter
 
 WORK_OF_VERSION_3 = 20_000_000
-MAX_WORK = 120_000_000
-"""Enough for the 60,000 calls that version 2 allowed, even of ZADD, which costs most."""
+MAX_WORK = 130_000_000
+"""Enough for the 60,000 calls that version 2 allowed, even of ZINCRBY or `ZADD INCR`, at about 2,100 steps."""
 MIN_WORK = 1_000_000
 """The lowest value of `kv_max_script_steps`."""
 MAX_MEMORY = 64 * 1024 * 1024

@@ -10,7 +10,7 @@ Earlier entries keep the earlier rules: code that differs asks `Keyspace.version
 | 1 | 0.1 | strings |
 | 2 | 0.2 | hashes, sets, sorted sets, keys that expire, transactions, scripts |
 | 3 | 0.3 | limits for the state and an entry, commands with `since=3`, the range of numbers, SINTER's order |
-| 4 | 0.4 | six times the work for an entry, and `Op.MAX_STEPS` to lower it |
+| 4 | 0.4 | 130 instead of 20 million steps for an entry, and `Op.MAX_STEPS` to lower them |
 """
 
 from __future__ import annotations
