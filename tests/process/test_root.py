@@ -103,6 +103,17 @@ def test_recovery_leaves_the_files_to_the_server(top, private, directory_uid):
     assert {owner for path in data.iterdir() for owner in owners(path)} == {(UID, GID)}
 
 
+def test_a_server_that_runs_as_root_in_the_directory_of_another_user_can_be_recovered(top, private):
+    """As in a container, whose volume is a directory of a user of the host."""
+    data, config = top / "data", ("--config", top / "raft.conf")
+    configure(top, data)
+    succeed(private, *RAFTCTL, "restore", "backup", *config)
+    os.chown(data, UID, GID)
+    succeed(private, *LOG_READER, data, typed="quit\n")
+    succeed(private, *RAFTCTL, "recover", *config, "--members", "127.0.0.1,127.0.0.2", typed="txraft\n")
+    assert {uid for path in data.iterdir() for uid, _ in owners(path)} == {0}
+
+
 def test_a_link_in_the_data_directory_leads_to_no_directory_of_root(top, private):
     (top / "precious").mkdir()
     (top / "home" / "snapshots").symlink_to(top / "precious")

@@ -95,8 +95,11 @@ def creating(path: str) -> contextlib.AbstractContextManager[None]:
 
 def files_of_server(data_dir: str, core_map_file: str) -> FileSystem:
     """Return the files of the server with this data directory, which may be new."""
-    # A volume of Kubernetes belongs to root, and the server's group may write there.
-    owner = owner_of(data_dir) or owner_of(core_map_file)
+    if os.path.isfile(core_map_file) and not os.path.islink(core_map_file):
+        # The server's user may not own its directory, such as a volume of Kubernetes. That user may also be root.
+        owner = owner_of(core_map_file)
+    else:
+        owner = owner_of(data_dir) or owner_of(core_map_file)
     return FileSystem() if owner is None else _OwnersFiles(owner)
 
 
