@@ -129,11 +129,21 @@ def test_a_late_entry_of_another_leader_has_no_effect():
 @pytest.mark.parametrize("is_switched", [False, True])
 def test_an_attempt_frees_the_state_that_is_no_longer_used(is_switched):
     log = old_bank()
+    log.replica.restore(log.replica.snapshot())
     end, attempt = log.begin(), log.replica.switching._attempt
-    owners = [log.replica.machine.owners, attempt.successor.machine.owners]
+    machines = [log.replica.machine, attempt.successor.machine]
     log.append(end if is_switched else log.replica.switching.end(len(log.entries)))
     [*attempt.release()]
-    assert [*map(bool, owners)] == [not is_switched, is_switched]
+    assert [bool(each.owners) for each in machines] == [not is_switched, is_switched]
+
+
+def test_freeing_the_old_state_leaves_a_constant_of_the_module_alone():
+    log, constant = old_bank(), {"ann": 20}
+    log.replica.machine.balances = constant
+    end, attempt = log.begin(), log.replica.switching._attempt
+    log.append(end)
+    [*attempt.release()]
+    assert constant == {"ann": 20}
 
 
 def test_a_large_migration_gives_signs_of_life_but_not_one_for_each_record():

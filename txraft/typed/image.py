@@ -454,6 +454,8 @@ class Reader:
         """
         if self._state is None or self._data:
             raise ValueError("the snapshot is truncated")
+        # The generator refers to this reader, which would keep each object of the state until a full collection.
+        self._steps.close()
         return self._state
 
     def _attributes(self) -> Generator[None, Any, None]:

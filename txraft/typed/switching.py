@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,7 @@ from txraft.typed.carrying import Alive, copy_as, migrate
 from txraft.typed.digest import METHOD
 from txraft.typed.encoding import Codec
 from txraft.typed.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
+from txraft.typed.machine import Machine
 from txraft.typed.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.parts import full_name, set_state, state_of
 from txraft.typed.types import reads
@@ -304,12 +306,19 @@ class Attempt:
 
     def release(self) -> Iterator[None]:
         for machine, kind in self._machines:
-            for value in state_of(machine, kind).values() if machine is not self._replica.machine else ():
+            for value in _unshared(machine, kind) if machine is not self._replica.machine else ():
                 while isinstance(value, dict | list | set) and value:
                     pop = value.popitem if isinstance(value, dict) else value.pop
                     for _ in range(min(len(value), PIECE_ITEMS)):
                         pop()
                     yield
+
+
+def _unshared(machine: Machine, kind: Any) -> list[object]:
+    """Return the values that only this machine has. A command may have put a constant of a module into the state."""
+    state = state_of(machine, kind)
+    # The references are those of the machine, of `state`, and of the argument.
+    return [state[name] for name in state if sys.getrefcount(state[name]) <= 3]
 
 
 def _now_and_then(alive: Alive) -> Callable[[int], None]:
