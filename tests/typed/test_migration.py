@@ -313,6 +313,51 @@ def test_nothing_is_dropped_by_omission():
     assert migrated(before, after, {"a": 1}, drop=[*before]).a == ""
 
 
+def forgets_self(self, old):
+    b = [*old.a]  # noqa: F841
+
+
+def changes_the_old_state(self, old):
+    old.a.append(1)
+
+
+def returns_the_state(self, old):
+    self.b.clear()
+    return {"b": old.a}
+
+
+@pytest.mark.parametrize(
+    ("method", "why"),
+    [
+        (forgets_self, "reads old.a, but never uses `self`"),
+        (changes_the_old_state, "reads old.a, but never uses `self`"),
+        (returns_the_state, "returns a dict"),
+    ],
+)
+def test_a_method_whose_result_does_not_get_into_the_new_state_fails(method, why):
+    assert why in migrated({"a": list[int]}, {"b": list[int]}, {"a": [5]}, method)
+
+
+def test_a_method_may_use_self_indirectly_or_only_check_what_it_drops():
+    def nested(this, old):
+        [this.b.append(each) for each in old.a]
+
+    def checking(self, old):
+        assert old.a == [5]
+
+    class Later(Counter2):
+        @migration
+        def from_version_1(self, old: Counter4):
+            super().add(len(old.text))
+
+        version = 5
+
+    types = {"a": list[int]}, {"b": list[int]}
+    assert migrated(*types, {"a": [5]}, nested).b == [5]
+    assert migrated(*types, {"a": [5]}, checking, drop="a").b == []
+    assert not Log(Later, Counter4).migrate()
+
+
 def test_a_dropped_attribute_begins_anew():
     assert migrated({"a": int}, {"a": int}, {"a": 5}, drop="a", a=3).a == 3
 

@@ -7,6 +7,7 @@ modules. So they keep all that a restart keeps, and the result is sure to fit in
 
 from __future__ import annotations
 
+import dis
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
@@ -39,7 +40,9 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
     # This comes first, since the method may empty what it reads.
     excused = _empty_and_named(migration, old_state)
     read = _run(migration, old, new)
-    _require_nothing_lost(migration, old_state.keys() - carried.keys() - read - excused)
+    left = old_state.keys() - carried.keys() - excused
+    _require_nothing_lost(migration, left - read)
+    _require_converted(migration, left)
     names = _Translation(migration, is_carried=False)
     chunks = [*_paced(names.write(state_of(new, migration.new)), alive)]
     if not names.has_translated:
@@ -208,10 +211,14 @@ def _run(migration: Migration, old: Machine, new: Machine) -> set[str]:
     for path, part in new_parts.items():
         vars(part)[TAKES_PARTS] = functools.partial(take_part, path)
     try:
-        migration.method(new, old)
+        result = migration.method(new, old)
     finally:
         for part in new_parts.values():
             del vars(part)[TAKES_PARTS]
+    if result is not None and result is not new:
+        raise TypeError(
+            f"{migration.name} returns a {type(result).__name__}, which would be lost; change `self` instead"
+        )
     return read
 
 
@@ -266,3 +273,20 @@ def _require_nothing_lost(migration: Migration, unread: set[str]) -> None:
             f"with that name and a compatible type, and the method doesn't read all of it. Convert the data, or write "
             f"@migration(drop={[*migration.drop, *names]!r})"
         )
+
+
+def _require_converted(migration: Migration, read: set[str]) -> None:
+    """To read data doesn't save it if the method can't reach the new state, as with `cents = ...` for `self.cents`."""
+    names = sorted(name for name in read if not migration.drops(name))
+    if names and not _uses_self(inspect.unwrap(migration.method).__code__):
+        raise ValueError(
+            f"{migration.name} reads old.{names[0]}, but never uses `self`, so that data would be lost. "
+            "Assign the converted data to an attribute of `self`, or name the old one in `drop`"
+        )
+
+
+def _uses_self(code: CodeType) -> bool:
+    # Newer Pythons load two variables with one instruction.
+    operands = (each.argval for each in dis.get_instructions(code) if each.opcode in dis.haslocal)
+    used = {name for operand in operands for name in (operand if isinstance(operand, tuple) else [operand])}
+    return code.co_varnames[0] in {*used, *code.co_cellvars} or "super" in code.co_names
