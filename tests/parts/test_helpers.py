@@ -508,6 +508,34 @@ def test_a_payload_of_the_wrong_type_fails_its_job_and_not_the_worker(shop: Shop
     assert counts(shop, name) == (1, 0, 1)
 
 
+def test_a_worker_of_another_version_uses_up_no_attempt(shop: Shop, server: Server, name: str, caplog: Any) -> None:
+    other = type("Shop", (Machine,), {"__annotations__": {"mails": Jobs[list[int]]}})
+    shop.mails.put("a", queue=name, attempts=1)
+    with connect(other, server.address) as client, ThreadPoolExecutor() as pool:
+        worker = client.mails.work(name)
+        jobs = pool.submit(list, worker)
+        try:
+            wait_until(lambda: "a worker" in caplog.text, "it has claimed the job")
+        finally:
+            worker.stop()
+        assert jobs.result(DEADLINE_S) == []
+    assert "the active class has another payload type" in caplog.text
+    assert shop.mails.claim("fitting", queue=name).attempt == 1
+
+
+def test_each_kind_of_client_finds_out_that_a_payload_is_to_blame(shop: Shop, name: str, run: Run) -> None:
+    async def work(client: Any) -> str | None:
+        async for job in client.part(Shop.mails).work(name):
+            async with job:
+                return job.payload
+        return None
+
+    shop.put_a_number(name)
+    shop.mails.put("a", queue=name)
+    assert run(work) == "a"
+    assert counts(shop, name)[2] == 1
+
+
 def test_payloads_may_be_larger_than_the_result_of_a_command(shop: Shop, name: str) -> None:
     payloads, seen = [each * 100_000 for each in "ab"], []
     for payload in payloads:

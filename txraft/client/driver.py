@@ -7,7 +7,7 @@ import os
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from txraft.client.protocol import ClientProtocol
 from txraft.client.wire import digest
@@ -39,6 +39,8 @@ class Methods(dict[Any, Callable[..., Any]]):
         self._machine = machine
 
     def __missing__(self, method: Any) -> Callable[..., Any]:
+        if hasattr(method, "txraft_tags"):
+            return cast(Callable[..., Any], method)  # See `probe_of`.
         found = method_named(self._machine, getattr(method, "__name__", ""))
         if found is None or original(found) is not original(method) or inspect.ismethod(method):
             raise TypeError(

@@ -15,6 +15,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast
 import attrs
 
 from txraft.client.driver import method_named, news_of, result_of
+from txraft.typed.calls import probe_of
 from txraft.typed.generics import class_of
 from txraft.typed.machine import PartName, is_machine
 from txraft.typed.parts import full_name, layout_of
@@ -131,6 +132,13 @@ class Remote:
         """
         function = _function_of(method)
         return cast(R, result_of(function, await self._caller.outcome(function, args, kwargs, None, self._timeout_s)))
+
+    async def is_active(self, method: Callable[..., object]) -> bool:
+        """Return whether the active class has this command or query, with the same types of its required parameters."""
+        outcome = await self._caller.outcome(probe_of(_function_of(method)), (), {}, None, self._timeout_s)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return not outcome.startswith(b"?")
 
     async def wait(
         self, is_wanted: Callable[[R], object], query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs

@@ -30,6 +30,8 @@ TURN_S = 0.1
 MAX_TURNS = 10
 SPARE_S = 0.5
 """How long a job that was claimed with the last finish may wait for the loop. Then other workers should get it."""
+OTHER_CLASS_S = 1.0
+"""A worker whose class has another payload type than the active one pauses so long after each claim."""
 
 _ONE_AT_A_TIME = "write `with job:` in the loop, and run several loops for several jobs at once"
 
@@ -159,6 +161,7 @@ class _Loop(Generic[T]):
         self._spare: Job[T] | None = None
         self._spare_lock = threading.Lock()
         self._is_idle = False  # Whether the servers list this worker as idle.
+        self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
         self._interrupt: Callable[[], object] | None = None
         self._is_closed = threading.Event()
         leases.start_thread("worker", self._keep)
@@ -213,6 +216,8 @@ class _Loop(Generic[T]):
                 _, job = await self._claim(None)
                 if job is not None and job._lease.until(FRESH) > 0:
                     return job
+                if self._has_other_class:
+                    await self.remote.sleep(OTHER_CLASS_S)
             except PASSING as error:
                 self._is_idle = False
                 await self._outage.endure(self.remote, error)
@@ -237,13 +242,23 @@ class _Loop(Generic[T]):
         try:
             counted, claimed = await self._send_claim(done)
         except TypeError as error:
-            # Nothing checks the type of a payload that the owner's command puts.
-            log.error("a worker can't read the payload of a job: %s", error)
-            await self.remote.call(self._jobs.leave, self._name, self._queue, _text_of(error))
+            await self._leave_unread(error)
             return True, None
         self._outage.end()
+        self._has_other_class = False
         self.may_have_job, self._is_idle = claimed is not None, claimed is None
         return counted, None if claimed is None else Job(self, claimed, Lease(self._duration, asked))
+
+    async def _leave_unread(self, error: TypeError) -> None:
+        """Give back a job whose payload this worker can't read. The attempt counts only if the job is to blame."""
+        was_known, self._has_other_class = self._has_other_class, not await self.remote.is_active(self._jobs.put)
+        if not self._has_other_class:
+            # Nothing checks the type of a payload that the owner's command puts.
+            log.error("a worker can't read the payload of a job: %s", error)
+        elif not was_known:
+            log.warning("a worker waits, since the active class has another payload type, as in a migration: %s", error)
+        problem = None if self._has_other_class else _text_of(error)
+        await self.remote.call(self._jobs.leave, self._name, self._queue, problem)
 
     async def _send_claim(self, done: Job[T] | None) -> tuple[bool, Claimed[T] | None]:
         jobs, arguments = self._jobs, (self._name, self._duration, self._queue)

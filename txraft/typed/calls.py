@@ -332,7 +332,8 @@ def signature_of(method: Method) -> Signature:
         described = tuple(_parameter(parameter, types) for parameter in parameters)
         names = tuple(parameter.name for parameter in parameters)
         kinds = tuple(types[name] for name in names)
-        calls = {count: call_type(tag, names, kinds) for count, tag in tags_of(method.__name__, described).items()}
+        tags = getattr(method, "txraft_tags", None) or tags_of(method.__name__, described)
+        calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
         return Signature(
             as_command,
             signature.replace(parameters=parameters),
@@ -346,6 +347,21 @@ def signature_of(method: Method) -> Signature:
         )
     except (TypeError, NameError) as error:
         raise TypeError(f"{_name(method)}: {error}") from None
+
+
+@functools.cache
+def probe_of(method: Method) -> Method:
+    """
+    Return a query that has the tag of a method's shortest call, and no arguments.
+
+    So it never runs. It raises `UpgradePending` if the version in force doesn't have that call, and else another error.
+    """
+
+    def probe(self: object) -> None: ...
+
+    tags = tags_of(method.__name__, signature_of(method).parameters)
+    vars(probe).update(txraft_kind="query", txraft_tags={0: tags[min(tags)]})
+    return probe
 
 
 def call_type(tag: str, names: tuple[str, ...], types: tuple[Any, ...]) -> type[msgspec.Struct]:
