@@ -4,7 +4,8 @@ A digest of a typed machine's attributes, for the comparison of replicas.
 Values that Python calls equal have the same digest, in every process and on every version of Python. So the order of
 a set or a dict doesn't count, 1 equals 1.0, and it doesn't matter which objects are shared. Of a record, only the name
 of its class and its fields count: a query may have cached something else in it. Snapshots keep more than that, so
-their bytes won't do.
+their bytes won't do. The digest is stricter than `==` in a few cases: `True` differs from 1, a `Decimal` from an equal
+float, and fields with `compare=False` count.
 
 **Trees.** The digest of a container is made of those of its items. It is remembered, so a shared container is visited
 once. Nothing here is recursive, and no step takes long without a call of `progress`.
