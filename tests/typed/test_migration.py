@@ -526,6 +526,20 @@ def test_a_wrong_declaration_is_refused_at_the_start(method, drop, why):
         TypedStateMachine(with_method(method, Plain2, drop=drop))
 
 
+class Hiding(Counter1):
+    """As after `from bank_v1 import Bank`, with a quoted annotation. No higher version would help."""
+
+    version = 2
+
+    @migration
+    def from_version_1(self, old: "Hiding"): ...
+
+
+def test_a_migration_from_its_own_class_is_refused():
+    with pytest.raises(TypeError, match="reads its own class"):
+        TypedStateMachine(Hiding)
+
+
 def test_a_migration_of_a_part_is_refused():
     with pytest.raises(TypeError, match="is a @migration of a part; move it to Box"):
         TypedStateMachine(machine_with(1, {"counter": Counter2}))

@@ -223,6 +223,10 @@ def _is_marked(function: Any) -> bool:
 def _migration(machine: Any, method: Any) -> Migration:
     name = f"{machine.__name__}.{method.__name__}"
     old = _old_class(name, method)
+    if old is machine:
+        raise TypeError(
+            f"{name} reads its own class; write `import bank_v1` for the old file, and `old: bank_v1.{old.__name__}`"
+        )
     if type(class_of(old).version) is int and version_of(old) >= version_of(machine):
         raise TypeError(
             f"{name} reads version {version_of(old)}, and {machine.__name__} has version {version_of(machine)}; "
