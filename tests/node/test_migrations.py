@@ -345,6 +345,8 @@ def test_each_acknowledged_deposit_survives_faults_in_every_phase(seed):
         depositor.is_stopping = True
     world.wait(lambda: all(depositor.is_done for depositor in depositors))
     world.wait(lambda: "old_class_unused" in world.reasons(), 120)
+    # The followers learn of the last commit later than the depositor.
+    world.wait(lambda: len({node.raft.applied_index for node in world.cluster.running()}) == 1)
     world.cluster.check_replay()
     assert [depositor.errors for depositor in depositors] == [[], []]
     expected = {"ann": 502_000} | {each.name: 100 * each.total for each in depositors if each.total}
