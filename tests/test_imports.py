@@ -53,7 +53,7 @@ RULES = {
     "typed util",
     "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",
     "server.tap": "__version__ config errors server storage.writer util",
-    "server.assembly": "admin config errors fingerprint frontend interfaces monitoring net node server storage",
+    "server.assembly": "admin config errors frontend interfaces monitoring net node server storage",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {

@@ -17,11 +17,11 @@ from txraft.node.settings import NodeSettings
 from txraft.node.snapshot_taking import TakingStatus
 from txraft.node.snapshot_transfer import TransferStatus
 from txraft.node.snapshots import SnapshotsStatus
-from txraft.node.status import CatchingUp, MemberStatus, NodeStatus
+from txraft.node.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 from txraft.sessions.table import SessionCommand
 
 __all__ = [
-    "CatchingUp", "Change", "ChangePlan", "ComparisonStatus", "Constitution", "IForker", "MemberStatus", "Membership",
-    "NodeSettings", "NodeStatus", "Phase", "RaftNode", "Session", "SessionCommand", "SnapshotsStatus", "TakingStatus",
-    "TransferStatus",
+    "CatchingUp", "Change", "ChangePlan", "ComparisonStatus", "Constitution", "IForker", "MachineStatus",
+    "MemberStatus", "Membership", "NodeSettings", "NodeStatus", "Phase", "RaftNode", "Session", "SessionCommand",
+    "SnapshotsStatus", "TakingStatus", "TransferStatus",
 ]  # fmt: skip

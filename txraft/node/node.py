@@ -48,7 +48,7 @@ from txraft.errors import (
     ProtocolError,
     Refusal,
 )
-from txraft.fingerprint import Code
+from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.deployments import Deployments
 from txraft.node.disk_room import DiskRoom
@@ -131,12 +131,10 @@ class RaftNode(Service):
         rng: random.Random,
         wall_ms: Callable[[], int],
         forker: IForker | None = None,
-        code: Code | None = None,
     ) -> None:
         """
         :param wall_ms: the wall clock, in ms since 1970. It only stamps entries.
         :param forker: runs the child processes that write snapshots. None: snapshots are written by this process.
-        :param code: the source of a machine of bytes, for `txraft.node.deployments`. A typed machine knows its own.
         :raises ValueError: the timeouts in `settings` contradict each other.
         """
         self.settings = settings
@@ -155,7 +153,7 @@ class RaftNode(Service):
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
         self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
-        self._state = state = State(machine, self.sessions, code)
+        self._state = state = State(machine, self.sessions, code_of(type(machine)))
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0

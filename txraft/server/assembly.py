@@ -26,7 +26,6 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
 from txraft.errors import CannotStart, ConfigError
-from txraft.fingerprint import code_of
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.monitoring.monitor import Monitor
@@ -423,7 +422,6 @@ def make_node(
         rng=random.Random(),
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=Forker(reactor, config.snapshot_child_timeout / 1000) if hasattr(os, "fork") else None,
-        code=code_of(type(machine)),
     )
     # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
