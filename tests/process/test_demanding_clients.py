@@ -14,7 +14,7 @@ import redis
 from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import start_all, three_servers
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.alone]
 
 KEYS = 200_000
 VALUE = b"x" * 500_000

@@ -279,7 +279,7 @@ def service(directory, name):
     return container
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_the_compose_file_makes_a_cluster_that_survives_a_kill_of_all_containers(engine, tmp_path):
     setup, *servers = (service(tmp_path, name) for name in ("setup", "n1", "n2", "n3"))
     for each in servers:

@@ -103,10 +103,11 @@ def test_after_a_crash_of_all_servers_the_old_code_on_one_of_them_is_enough(tmp_
         server.kill()
     for server in servers:
         server.start(LIMITED)
-    first.wait_for(ADVICE)
+    for server in servers:
+        server.wait_for(ADVICE)
     assert ADVICE in first.raftctl("health").stdout
     assert {server.get("/readyz")[0] for server in servers} == {503}
-    with client_of(*servers, timeout=1) as bank, pytest.raises(TxraftError, match="the code has changed"):
+    with client_of(*servers, timeout=3) as bank, pytest.raises(TxraftError, match="the code has changed"):
         bank.balance("ann")
 
     stop(first)

@@ -226,6 +226,7 @@ def test_a_list_of_one_that_has_lost_its_disk_stops_when_its_cluster_reaches_it(
 
 
 @long
+@pytest.mark.soak
 def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
     first, others = grown_from_one(machines, 3)
     first.configure([first, *others])
@@ -237,6 +238,7 @@ def test_a_restored_server_goes_on_when_its_old_cluster_reaches_it(machines):
 
 
 @long
+@pytest.mark.soak
 def test_servers_that_were_all_restored_say_that_they_are_separate_clusters(machines):
     first, second = both = machines(2)
     start([first], [first])

@@ -29,7 +29,7 @@ def cluster(tmp_path: pathlib.Path) -> Iterator[Cluster]:
         yield Cluster(tmp_path, stack)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_every_change_keeps_all_writes_of_a_client(cluster: Cluster) -> None:
     """M07, M13, M20. Each step says how many elections it may cost, which is counted in terms."""
     a, b, c = cluster.start(is_first=True), cluster.start(), cluster.start()

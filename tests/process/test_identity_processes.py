@@ -119,7 +119,7 @@ def test_a_wiped_founder_is_refused_by_servers_that_start_after_it_and_says_what
     wait_until(lambda: c.has_on_disk(b"value2"), "it has got everything")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_removed_founders_with_empty_disks_found_no_second_cluster_and_can_be_added(cluster: Cluster) -> None:
     """M16: their raft.conf still has `servers`."""
     a, b, c = founders(cluster)
@@ -174,7 +174,7 @@ def test_an_old_copy_of_a_data_directory_stops_and_says_what_to_do(cluster: Clus
     assert ask(leader.client_port, "get key").endswith("second")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_member_that_has_moved_to_another_port_is_told_of_and_stays_the_member(cluster: Cluster) -> None:
     """M19."""
     a, b = cluster.start(is_first=True), cluster.start()

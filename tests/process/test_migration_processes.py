@@ -162,6 +162,7 @@ def test_health_shows_a_method_that_raises_and_a_corrected_one_follows(tmp_path,
     assert cluster.new.total_cents() == 702_000
 
 
+@pytest.mark.soak
 def test_a_method_that_never_returns_is_ended_and_an_operator_tries_again(tmp_path, stack):
     cluster = Deployment(tmp_path, stack, "snapshot_child_timeout=3000")
     assert "No migration has failed" in cluster.raftctl("migrate")

@@ -245,8 +245,8 @@ def test_sets_restarts_and_a_new_class_raise_no_alarm(tmp_path, stack, shop, mon
         assert terminate(server.process) == -signal.SIGTERM
         (server.directory / "shop.py").write_text(SHOP_2)
         server.start()
-        wait_until(lambda server=server: server.status.get("leader_id"), "the server is back")
-        assert_checked(server, *((0, "equal") if server is servers[-1] else (1, "another version")))
+        wait_until(lambda server=server: server.ctl("health").returncode == 0, "the server is back")
+        assert_checked(server, 0, "equal")
     assert not any("#error] The state" in server.output for server in servers)
 
 

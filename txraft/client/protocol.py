@@ -392,7 +392,10 @@ class ClientProtocol:
         if self._connection is not None and now >= self._connection.dead_at:
             self._lose(self._silence(), now)
         if self._connection is not None and self._connection.is_leaving and not self._connection.pending:
+            # A redirect is no news if the leader keeps refusing.
+            problem = self._problem
             self._leave(f"the leader is {self._leader}", now)
+            self._problem = problem or self._problem
         self._end_late_calls(now)
         if now >= self._retry_at:
             refused, self._refused, self._retry_at = self._refused, [], inf
