@@ -6,6 +6,7 @@ import contextlib
 import os
 import pathlib
 import shutil
+import signal
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -28,6 +29,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # Otherwise, each of hundreds of servers compiles txraft anew.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # A shell starts a background job with SIGINT ignored. The processes of tests would inherit that.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
     if config.getoption("--long"):
         # The tests of storage then look at more of the disks that a crash can leave; see storage_steps.
         os.environ.setdefault("TXRAFT_TEST_STATES", "300")
