@@ -62,7 +62,10 @@ class Servers:
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
 
     def start_old(self, server):
-        command = ["env", f"PYTHONPATH={self._release}", *TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
+        # If this checkout is installed, its plugins are in Twisted's own directory, which would come first.
+        plugins = f"import twisted.plugins as p; p.__path__[:] = [{str(self._release / 'twisted' / 'plugins')!r}]"
+        twistd = [*TWISTD[:-1], f"{plugins}; {TWISTD[-1]}"]
+        command = ["env", f"PYTHONPATH={self._release}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
         server.process = self._stack.enter_context(started(command, server.directory))
 
     def start_new(self, server):
