@@ -42,7 +42,7 @@ RULES = {
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "client.wire errors frontend sessions.table typed.versions",
-    "parts": "Machine before_sending command helper on_leader query client.Remote errors",
+    "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
     "config": "core.machine_id errors frontend interfaces net.addresses typed util",

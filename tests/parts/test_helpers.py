@@ -22,7 +22,9 @@ from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from txraft import Machine, command, serve
 from txraft.client import AsyncClient, DeferredClient, Remote, connect
 from txraft.errors import Unavailable
-from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, holding, leases, working
+from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
+from txraft.parts.jobs import working
+from txraft.parts.locks import holding
 from txraft.server.embedding import LoopReactor
 
 SHORT = seconds(1)

@@ -10,7 +10,8 @@ import pytest
 from cronsim import CronSim
 
 from tests.support.lone_parts import seconds
-from txraft.parts import Schedule, Slot, cron
+from txraft.parts import Schedule, Slot
+from txraft.parts.schedule import cron
 from txraft.testing import pass_time
 from txraft.typed.calls import encode_call
 

@@ -20,6 +20,9 @@ _MOVES = {
     ("txraft.node", "txraft.node"): (
         "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity slow_leader>leadership"
     ),
+    ("txraft.parts", "txraft.parts.jobs"): "working",
+    ("txraft.parts", "txraft.parts.locks"): "holding",
+    ("txraft.parts", "txraft.parts.schedule"): "cron",
     ("txraft.kv", "txraft.kv.store"): (
         "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
         "garbage glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "

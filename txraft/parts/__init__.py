@@ -5,13 +5,18 @@ They use only txraft's public names, as a part of yours would. Their state and t
 releases must read: tests/parts/test_format.py has a frozen log and snapshot.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
 from txraft.errors import LockLost, LockTimeout, QueueFull
 from txraft.parts.coordinator import Coordinator
-from txraft.parts.holding import Hold
 from txraft.parts.jobs import Claimed, Failed, Jobs, QueueInfo, Totals
 from txraft.parts.locks import Holder, LockInfo, Locks
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
-from txraft.parts.working import Job, Worker
+
+if TYPE_CHECKING:
+    from txraft.parts.jobs.working import Job, Worker
+    from txraft.parts.locks.holding import Hold
 
 __all__ = [
     "Claimed",
@@ -33,3 +38,13 @@ __all__ = [
     "Totals",
     "Worker",
 ]
+
+_OF_CLIENTS = {"Hold": "locks.holding", "Job": "jobs.working", "Worker": "jobs.working"}
+"""Imported on demand, so that a server doesn't load the clients and their threads."""
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in _OF_CLIENTS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_OF_CLIENTS[name]}"), name)

@@ -1,5 +1,5 @@
 """
-`Jobs`: the replicated state of job queues. `txraft.parts.working` is the client's side.
+`Jobs`: the replicated state of job queues. `working` is the client's side.
 
 A job waits, runs or has failed. A finished job is forgotten.
 
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from txraft import Machine, command, helper, query
 from txraft.errors import QueueFull
@@ -35,7 +35,9 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
-from txraft.parts.working import Worker
+
+if TYPE_CHECKING:
+    from txraft.parts.jobs.working import Worker
 
 T = TypeVar("T")
 Old = TypeVar("Old")
@@ -283,6 +285,9 @@ class Jobs(Machine, Generic[T]):
 
         :param lease: how long a job stays with this worker after it has died.
         """
+        # Here, so that a server doesn't load the clients' side.
+        from txraft.parts.jobs.working import Worker
+
         require_text("queue", queue, may_be_empty=True)
         require_lease(lease)
         return Worker(self, queue, lease)

@@ -18,7 +18,7 @@ from txraft.parts import leases
 from txraft.parts.leases import FRESH, PASSING, RENEWED, RETRY_S, TRUSTED, Lease, clock
 
 if TYPE_CHECKING:
-    from txraft.parts.locks import Locks
+    from txraft.parts.locks.state import Locks
 
 MIN_CALL_S = 5.0
 """How long the cluster may take to answer, however short the timeout is. That is about other holders."""

@@ -1,4 +1,4 @@
-"""`Locks`: the replicated state of locks and semaphores. `txraft.parts.holding` is the client's side."""
+"""`Locks`: the replicated state of locks and semaphores. `holding` is the client's side."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from txraft import Machine, command, helper, query
 from txraft.errors import LockLost
@@ -19,8 +20,9 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
-from txraft.parts.holding import Hold
-from txraft.parts.leases import process_name
+
+if TYPE_CHECKING:
+    from txraft.parts.locks.holding import Hold
 
 MAX_COUNT = 1000
 PLACE = timedelta(seconds=10)
@@ -123,6 +125,10 @@ class Locks(Machine):
         :param count: how many may hold the lock at once. All callers must pass the same number.
         :param on_lost: called in another thread when the lock is lost.
         """
+        # Here, so that a server doesn't load the clients' side.
+        from txraft.parts.leases import process_name
+        from txraft.parts.locks.holding import Hold
+
         owner = process_name() if owner is None else owner
         _require_valid(name, lease, owner, count)
         if timeout is not None:

@@ -11,15 +11,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from txraft import Machine, before_sending, command, helper, on_leader, query
 from txraft.errors import QueueFull
 from txraft.parts import timers
 from txraft.parts.arguments import LEASE, MAX_ROWS, require_duration, require_number, require_text
-from txraft.parts.cron import slots_of
-from txraft.parts.jobs import ATTEMPTS, BACKOFF, Jobs, require_valid_job
-from txraft.parts.working import Worker
+from txraft.parts.jobs.state import ATTEMPTS, BACKOFF, Jobs, require_valid_job
+from txraft.parts.schedule.cron import slots_of
+
+if TYPE_CHECKING:
+    from txraft.parts.jobs.working import Worker
 
 Missed = Literal["all", "last", "none"]
 

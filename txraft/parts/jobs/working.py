@@ -20,7 +20,7 @@ from txraft.parts.arguments import MAX_ERROR
 from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Lease, clock, log
 
 if TYPE_CHECKING:
-    from txraft.parts.jobs import Claimed, Jobs
+    from txraft.parts.jobs.state import Claimed, Jobs
 
 T = TypeVar("T")
 R = TypeVar("R")

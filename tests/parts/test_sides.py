@@ -1,0 +1,19 @@
+"""The replicated side of the parts works without the clients' side."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import sys
+from txraft.parts import Coordinator
+from txraft.typed.state_machine import TypedStateMachine
+
+TypedStateMachine(Coordinator)
+print(*sys.modules)
+"""
+
+
+def test_a_replica_loads_no_client():
+    loaded = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, text=True).stdout.split()
+    assert "txraft.parts.jobs.state" in loaded
+    assert [name for name in loaded if name.startswith(("txraft.client", "txraft.parts.leases"))] == []

@@ -1,0 +1,8 @@
+"""Jobs at fixed times. `state` is replicated, and only the leader runs `cron`."""
+
+from txraft.compat.moved import also_has_names_of
+from txraft.parts.schedule.state import Schedule, ScheduleInfo, Slot
+
+__all__ = ["Schedule", "ScheduleInfo", "Slot"]
+
+also_has_names_of(__name__, "txraft.parts.schedule.state")
