@@ -15,6 +15,7 @@ from tests.support.http import Admin
 from tests.support.watched import Watched
 from txraft.admin.coordination import Coordination
 from txraft.admin.http.service import AdminSite, MetricsResource
+from txraft.admin.method_counts import MethodCounts
 from txraft.monitoring.metrics import Metrics
 from txraft.parts import Coordinator
 from txraft.typed.state_machine import TypedStateMachine
@@ -47,6 +48,7 @@ def all_metrics():
     cluster.node(cluster.leader_id).machine.metrics = lambda: {"accounts": 2, "transfers_total": 5}
     metrics = Metrics(cluster.operations[cluster.leader_id].health, lambda: 2e9)
     metrics.registry.register(Coordination(SimpleNamespace(machine=TypedStateMachine(Coordinator))))
+    metrics.registry.register(MethodCounts(SimpleNamespace(machine=TypedStateMachine(Coordinator))))
     return metrics.render().decode()
 
 

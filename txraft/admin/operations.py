@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succe
 from twisted.python.failure import Failure
 
 from txraft.admin.coordination import Coordination
+from txraft.admin.method_counts import MethodCounts
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.core.leader import Leader
@@ -84,6 +85,7 @@ class Operations:
         self.history = History()
         self._certificate_end_s = certificate_end_s
         self.coordination = Coordination(node)
+        self.method_counts = MethodCounts(node)
         self._warnings = warnings
         self._refused_names = refused_names
         self._read_command = read_command
@@ -101,6 +103,7 @@ class Operations:
 
         metrics = Metrics(self.health, self._certificate_end_s)
         metrics.registry.register(self.coordination)
+        metrics.registry.register(self.method_counts)
         return metrics
 
     def status(self) -> Answer:

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from random import Random
+from time import perf_counter
 from typing import Any, Union, cast
 
 import msgspec
@@ -43,6 +44,7 @@ from txraft.typed.calls import (
     unwrap,
 )
 from txraft.typed.carrying import copy_as
+from txraft.typed.counts import BugLog, Count
 from txraft.typed.digest import METHOD, Fields, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.generics import class_of
@@ -104,6 +106,7 @@ class TypedStateMachine:
     :ivar parts: that machine, and its parts that are in force, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
+    :ivar counts: of the active commands and queries, by their names with the path.
     :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
     :ivar switching: the migrations to later classes.
     """
@@ -116,6 +119,8 @@ class TypedStateMachine:
         """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
+        self.counts: dict[str, Count] = {}
+        self._bug_log = BugLog()
         self._name = machine.__name__
         if not layout_of(machine).methods:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
@@ -210,10 +215,15 @@ class TypedStateMachine:
             if self._is_current and not is_deep(data) and (inner := unwrap(data)):
                 return self._carry_out(inner, as_command, True)
             return self._refuse(data, error, is_unwrapped)
+        count = began_s = None
         try:
-            method, machine, about = self._methods[type(call)]
+            method, machine, about, its_count = self._methods[type(call)]
             if about.is_command is not as_command:
                 raise TypeError(f"{method.__qualname__} is a {'query' if as_command else 'command'}")
+            count = its_count
+            count.left -= 1
+            if not count.left:
+                began_s = perf_counter()
             values = astuple(call)
             if not about.keywords:
                 return encode_result(about, method(machine, *values), self._is_current)
@@ -224,12 +234,23 @@ class TypedStateMachine:
             # These depend on the server. Another one may have carried out the command.
             raise
         except BaseException as error:
-            if isinstance(error, BUGS):
-                self.bug = error, lines_of(error)
-            outcome = encode_error(error, self._is_current, self._modules)
-            # Else the lines would add up if the machine raises the same object again.
-            error.__traceback__ = None
-            return outcome
+            return self._fail(error, count)
+        finally:
+            if began_s is not None:
+                its_count.timed(began_s)
+
+    def _fail(self, error: BaseException, count: Count | None) -> bytes:
+        """Return the outcome of a call that has raised an exception. `count` is None if its method hasn't run."""
+        if isinstance(error, BUGS):
+            self.bug = error, lines_of(error)
+        outcome = encode_error(error, self._is_current, self._modules)
+        if count is not None:
+            count.errors += 1
+            if count.kind == "command":
+                self._bug_log.note(error, outcome, f"{self._name}.{count.name}", self.position[0])
+        # Else the lines would add up if the machine raises the same object again.
+        error.__traceback__ = None
+        return outcome
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
@@ -455,7 +476,8 @@ class TypedStateMachine:
 
     def _follow_calls(self, now: InForce) -> None:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
-        self._methods: dict[type, tuple[Callable[..., Any], Machine, Signature]] = {}
+        self._methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
+        earlier, self.counts = self.counts, {}
         of_clients: list[type] = []
         of_leader: list[type] = []
         for tag in now.calls:
@@ -463,7 +485,10 @@ class TypedStateMachine:
             method = self._layout.parts[path].methods[name]
             about = signature_of(method)
             kind = call_type(tag, about.names, about.types)
-            self._methods[kind] = original(method), self.parts[path], about
+            count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
+            if count.name in earlier and earlier[count.name].kind == count.kind:
+                count = earlier[count.name]
+            self._methods[kind] = original(method), self.parts[path], about, self.counts.setdefault(count.name, count)
             (of_clients if tag in self._tags else of_leader).append(kind)
         self._calls = Codec(Union[tuple(of_clients)])  # noqa: UP007
         self._leader_calls = Codec(Union[tuple(of_leader or [_NoCall])])  # noqa: UP007

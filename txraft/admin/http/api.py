@@ -273,6 +273,13 @@ ROUTES = (
         schema.RemoveUser,
     ),
     Route(
+        "/v1/counts",
+        "counts",
+        "Return the calls, errors and time of each method of a typed machine, since this server's start.",
+        schema.Counts,
+        lambda ops, _: {"methods": ops.method_counts.rows()},
+    ),
+    Route(
         "/v1/jobs",
         "jobs",
         "List the queues, locks and schedules of the state machine's parts.",

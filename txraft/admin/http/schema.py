@@ -367,6 +367,18 @@ class Turn(LockAnswer):
     is_turn: bool
 
 
+class MethodCount(Fields):
+    name: Annotated[str, _about("with the path of its part, such as mails.put")]
+    kind: Literal["command", "query"]
+    calls: Annotated[Index, _about("runs on this server; every server runs every command, also in a replay")]
+    errors: Annotated[Index, _about("runs that raised an exception")]
+    seconds: Annotated[float, _about("the time of all runs; sampled above 1,000 runs a second")]
+
+
+class Counts(Fields):
+    methods: Annotated[list[MethodCount], _about("those of the active version; empty without a typed machine")]
+
+
 class Failure(Fields):
     code: Code
     message: Annotated[str, _about("what went wrong")]

@@ -1,0 +1,42 @@
+"""The calls, errors and time of each method of a typed machine on one server, for the API and for Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from txraft.interfaces import IMachineWithParts
+from txraft.node import RaftNode
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+_METRICS = {
+    "calls": "Runs of a method on this server. Every server runs every command, also in a replay.",
+    "errors": "Runs of a method that raised an exception.",
+    "seconds": "The time of a method's runs. It is sampled above 1,000 runs a second.",
+}
+
+
+class MethodCounts:
+    """Reads what `txraft.typed.counts` has counted. It has no user's data, and works without a leader."""
+
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Return `name`, `kind`, `calls`, `errors` and `seconds` of each active method. Empty: no typed machine."""
+        machine: Any = self._node.machine
+        counts = getattr(machine, "counts", {}) if IMachineWithParts.providedBy(machine) else {}
+        return [{key: getattr(each, key) for key in ("name", "kind", *_METRICS)} for each in counts.values()]
+
+    def collect(self) -> Iterator[Metric]:
+        """Called by `prometheus_client`."""
+        from prometheus_client.core import CounterMetricFamily
+
+        rows = self.rows()
+        for key, text in _METRICS.items() if rows else ():
+            family = CounterMetricFamily(f"txraft_method_{key}", text, labels=["method", "kind"])
+            for row in rows:
+                family.add_metric([row["name"], row["kind"]], row[key])
+            yield family
