@@ -99,6 +99,7 @@ def test_a_cluster_starts_survives_a_killed_leader_and_resumes(tmp_path: pathlib
         address = r"127\.0\.0\.1:\d+ +"
         rows = re.findall(rf"(?m)^(n\d)  +(leader|follower) +(?:{address}){{3}}(\d+)$", output(tmp_path))
         assert [row[0] for row in rows] == ["n1", "n2", "n3"]
+        assert output(tmp_path).splitlines()[2].startswith("n1 "), "the table comes first"
         context = make_context(str(tmp_path / "cluster" / "certs" / f"127.0.0.1:{base_port + 100}"))
         assert context is not None
         with socket.create_connection(("127.0.0.1", base_port + 101)) as link, context.wrap_socket(link) as encrypted:
@@ -116,7 +117,8 @@ def test_a_cluster_starts_survives_a_killed_leader_and_resumes(tmp_path: pathlib
         wait_until(lambda: output(tmp_path).count("The cluster is ready") == 2, "the second table")
         wait_until(lambda: ask(leader_port(base_port), "get fruit") == "OK apple", "what was there before")
         assert terminate(raftctl) in (0, -signal.SIGTERM)
-    assert re.search(r"(?m)^n2\| .*", output(tmp_path)), "log lines have their server's name"
+    assert "link to" not in output(tmp_path)
+    assert (tmp_path / "cluster" / "n2" / "server.log").read_text().count("listening on") == 2
     assert [ask(port, "get x") for port in range(base_port, base_port + 3)] == ["", "", ""]
 
 

@@ -64,7 +64,7 @@ def test_ctrl_c_under_load_and_an_edit_keep_the_balance(tmp_path, stack, nodes):
     load = Load(stack, dev.servers, threads=4)
     load.goes_on()
     dev.ctrl_c()
-    wait_until(lambda: "SIGTERM" in dev.output, "the servers stop")
+    wait_until(lambda: "stopping the servers" in dev.output, "the servers stop")
     dev.ctrl_c()
     assert dev.wait() == 0 and "Traceback" not in dev.output, dev.output
     dev.start(LIMITED)

@@ -20,7 +20,7 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from txraft.admin.cli import connection
+from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client import Answer, Asker
 from txraft.config.plugins import find_state_machine
@@ -98,6 +98,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="KEY=VALUE",
         help="a key of raft.conf for all servers, in this run only. Can be repeated",
     )
+    parser.add_argument(
+        "--verbose",
+        action="store_true",
+        help=f"show all log lines of the servers, and not only those that matter. Each server's {dev_log.FILE} in "
+        "--dir has them in any case",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -121,12 +127,14 @@ def run(options: argparse.Namespace) -> int:
     asker = Asker(make_http(reactor), reactor)
     advice = how_to_connect(options.machine, plugin, servers, tls_dir)
     afresh = f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(options.dir)}" if is_used else ""
-    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, options.set)
+    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, options.set, options.verbose)
     stop_with_terminal(reactor)
     reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)
     reactor.addSystemEventTrigger("before", "shutdown", cluster.stop)
     reactor.run()
+    # Python restores the default handler while it exits. A second Ctrl-C would then replace the exit status.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     return cluster.exit_status
 
 
@@ -226,6 +234,11 @@ class Server:
     client_port: int
     rpc_port: int
     http_port: int
+
+    @property
+    def log_path(self) -> str:
+        """Where all its log lines go."""
+        return os.path.join(os.path.dirname(self.config_path), dev_log.FILE)
 
 
 def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
@@ -333,11 +346,11 @@ class ServerProcess(ProcessProtocol):
 
     transport: Any
 
-    def __init__(self, server: Server, say: Callable[[str], None], when_ended: Callable[[ServerProcess], None]) -> None:
+    def __init__(self, server: Server, logs: dev_log.ServerLogs, when_ended: Callable[[ServerProcess], None]) -> None:
         self.server = server
         self.how_it_ended = ""
         self.ended: Deferred[None] = Deferred()
-        self._say = say
+        self._logs = logs
         self._when_ended = when_ended
         self._partial = {1: b"", 2: b""}
 
@@ -348,7 +361,7 @@ class ServerProcess(ProcessProtocol):
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         *lines, self._partial[childFD] = (self._partial[childFD] + data).split(b"\n")
         for line in lines:
-            self._say(f"{self.server.name}| {line.decode('utf-8', 'replace')}")
+            self._logs.add(self.server.name, line.decode("utf-8", "replace"))
 
     def processEnded(self, reason: Failure) -> None:
         value: Any = reason.value
@@ -373,6 +386,7 @@ class DevCluster:
 
     :param afresh: how to get rid of the data of an earlier run; empty if there is none.
     :param settings: `key=value` for all servers.
+    :param is_verbose: show all log lines of the servers.
     """
 
     def __init__(
@@ -384,6 +398,7 @@ class DevCluster:
         advice: str,
         afresh: str = "",
         settings: Sequence[str] = (),
+        is_verbose: bool = False,
     ) -> None:
         self._afresh = afresh
         self._settings = [word for setting in settings for word in ("--set", setting)]
@@ -396,10 +411,13 @@ class DevCluster:
         self._say = say
         self._is_stopping = False
         self._has_leader = False
-        self._processes = [ServerProcess(server, say, self._server_ended) for server in servers]
+        self._logs = dev_log.ServerLogs({server.name: server.log_path for server in servers}, say, is_verbose)
+        self._log_files = os.path.join(os.path.dirname(os.path.dirname(servers[0].log_path)), "*", dev_log.FILE)
+        self._processes = [ServerProcess(server, self._logs, self._server_ended) for server in servers]
 
     def start(self) -> Deferred[None]:
         """Start all servers. Print the table as soon as all of them know a leader, and can serve."""
+        self._say(f"Starting the servers. Their full logs are in {self._log_files}.")
         # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         for process in self._processes:
@@ -429,9 +447,7 @@ class DevCluster:
                     self._show_table(answers)
                     return
             elif now >= deadline:
-                self._give_up(
-                    f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see the servers' log lines above"
-                )
+                self._give_up(f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see {self._log_files}")
             await deferLater(self._reactor, POLL_S)
 
     async def _ask(self, process: ServerProcess) -> Answer:
@@ -450,11 +466,13 @@ class DevCluster:
             addresses = "".join(f"{f'127.0.0.1:{port}':17}" for port in ports)
             self._say(f"{server.name:4}{role:10}{addresses}{process.transport.pid:>7}")
         self._say(self._advice)
+        self._logs.release(is_serving=True)
 
     def _server_ended(self, process: ServerProcess) -> None:
         if self._is_stopping:
             return
         self.exit_status = 1
+        self._logs.release(is_serving=self._has_leader)
         self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
         if not self._has_leader or not any(other.is_running for other in self._processes):
             self._give_up("stopping, because the cluster cannot run; see the servers' log lines above", self._afresh)
@@ -482,6 +500,9 @@ class DevCluster:
         self._is_stopping = True
         if not self._has_leader:
             self.exit_status = 1
+        self._logs.release(is_serving=False)
+        if not self._last_words:
+            self._say("raftctl: stopping the servers")
         self._signal("TERM")
         timers = [self._reactor.callLater(*each) for each in ((SLOW_STOP_S, self._wait), (STOP_TIMEOUT_S, self._kill))]
         gone = DeferredList([process.ended for process in self._processes])
