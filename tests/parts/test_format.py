@@ -141,9 +141,11 @@ def test_a_frozen_log_gives_its_outcomes_and_its_state(path: pathlib.Path, start
 
 
 def test_the_newest_snapshot_has_a_value_in_every_attribute() -> None:
-    parts = parts_in(restored(json.loads(max(DATA.glob("*.json")).read_text())["snapshot"]).machine)
+    replica = restored(json.loads(max(DATA.glob("*.json")).read_text())["snapshot"])
     for path in ("locks", "mails", "schedule"):
-        assert [name for name in type(parts[path]).__annotations__ if not getattr(parts[path], name)] == []
+        assert [
+            name for name in replica.in_force.parts[path].attributes if not getattr(replica.parts[path], name)
+        ] == []
 
 
 def test_the_parts_give_no_warning_at_a_start() -> None:

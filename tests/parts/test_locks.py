@@ -111,3 +111,19 @@ def test_a_wrong_argument_is_named_and_changes_nothing(wrong: dict, text: str) -
     with pytest.raises((ValueError, TypeError), match=text):
         locks.acquire(**{"name": "a", "claim": "x", **wrong})
     assert state_of(locks) == state_of(Locks())
+
+
+def test_a_holder_has_the_time_at_which_it_got_the_lock() -> None:
+    locks = Locks()
+    start, locks.version = locks.now, 1
+    locks.acquire("a", "old", count=2)
+    locks.version = 2
+    for claim in ("first", "second"):
+        locks.now += seconds(1)
+        locks.acquire("a", claim, count=2)
+    locks.now += seconds(1)
+    locks.renew("a", 2)
+    assert [each.since for each in locks.overview()[0].holders] == [None, start + seconds(1)]
+    locks.release("a", "first")
+    assert [each.since for each in locks.holders("a")] == [None, start + seconds(3)]
+    locks.check()

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.lone_parts import state_of
-from txraft.parts import Locks
+from txraft.parts import Locks, Run
 
 HOUR = timedelta(hours=1)
 MIDNIGHT = datetime(2030, 1, 1, tzinfo=UTC)
@@ -57,5 +57,63 @@ def test_names_of_the_past_are_forgotten():
     turns(locks, [0], timedelta(days=366), "yearly")
     for day in range(300):
         turns(locks, [day * 86_400], name=f"report of day {day}")
-    assert str(state_of(locks)).count("report of day") <= 2
+    assert str(state_of(locks)["_turns"]).count("report of day") <= 2
     assert turns(locks, [300 * 86_400], timedelta(days=366), "yearly") == []
+
+
+def at(locks: Locks, hours: float) -> Locks:
+    locks.now = MIDNIGHT + hours * HOUR
+    return locks
+
+
+def test_the_last_run_says_when_where_and_how_it_ended():
+    locks, day = Locks(), 24 * HOUR
+    assert (locks.last_run("backup"), locks.finish_once("backup", "a", 0)) == (None, False)
+    assert at(locks, 0).once("backup", day, "a", "host 1")
+    assert not at(locks, 0.5).once("backup", day, "b", "host 2")
+    assert locks.last_runs() == [Run("backup", "host 1", day, MIDNIGHT, None, None, None)]
+    assert [at(locks, 1).finish_once("backup", claim, 0) for claim in "ba"] == [False, True]
+    assert at(locks, 2).finish_once("backup", "a", 5, give_back=True)
+    first_end = MIDNIGHT + HOUR
+    assert locks.last_run("backup") == Run("backup", "host 1", day, MIDNIGHT, first_end, 0, first_end)
+    assert not locks.once("backup", day, "b")
+
+    assert at(locks, 24).once("backup", day, "c", "host 2")
+    assert [at(locks, 25).finish_once("backup", claim, 3) for claim in "ac"] == [False, True]
+    assert locks.last_run("backup") == Run("backup", "host 2", day, MIDNIGHT + day, first_end + day, 3, first_end)
+    assert not locks.once("backup", day, "d")
+
+
+def test_a_period_that_is_given_back_goes_to_one_other_caller_and_keeps_its_end():
+    locks, day = Locks(), 24 * HOUR
+    assert at(locks, 2).once("backup", day, "a")
+    assert at(locks, 3).finish_once("backup", "a", 1, give_back=True)
+    # Repeated requests of the first caller arrive late.
+    assert (locks.once("backup", day, "a"), locks.last_run("backup").status) == (True, 1)
+    assert [at(locks, 12).once("backup", day, claim, claim) for claim in "bcb"] == [True, False, True]
+    assert not locks.finish_once("backup", "a", 1, give_back=True)
+    assert (locks.last_run("backup").owner, locks.last_run("backup").started) == ("b", MIDNIGHT + 12 * HOUR)
+    assert turns(locks, [hour * 3600 for hour in (13, 26, 27)], day, "backup") == [26 * 3600]
+
+
+def test_the_runs_of_the_last_thousand_names_are_kept_beyond_their_periods():
+    locks = Locks()
+    for number in range(1500):
+        turns(locks, [number * 3600], name="hourly" if number % 2 else f"report {number}")
+        turns(locks, [number * 3600], name=f"mail {number}")
+    names = [run.name for run in locks.last_runs(1000)]
+    assert (len(locks._runs), names[:4]) == (1000, ["mail 1499", "hourly", "mail 1498", "report 1498"])
+    assert (locks.last_run("mail 0"), locks.last_run("mail 1000").started) == (None, MIDNIGHT + 1000 * HOUR)
+
+
+def test_version_1_records_no_run():
+    locks = Locks()
+    locks.version = 1
+    assert (locks.once("a", HOUR, "x"), locks.finish_once("a", "x", 1, True), locks.last_runs()) == (True, False, [])
+    assert not locks.once("a", HOUR, "y")
+
+
+@pytest.mark.parametrize("status", [2**31, True, "0", None])
+def test_a_wrong_status_is_named(status):
+    with pytest.raises((TypeError, ValueError), match="status is"):
+        Locks().finish_once("a", "x", status)

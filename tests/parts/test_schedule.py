@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from itertools import islice, takewhile
 from zoneinfo import ZoneInfo
@@ -10,6 +11,7 @@ import pytest
 from cronsim import CronSim
 
 from tests.support.lone_parts import seconds
+from txraft.errors import UpgradePending
 from txraft.parts import Schedule, Slot
 from txraft.parts.schedule import cron
 from txraft.testing import pass_time
@@ -181,7 +183,7 @@ def test_a_server_without_the_zone_applies_the_log_and_as_leader_only_delays_tha
     ("wrong", "text"),
     [
         ({"cron": "61 * * * *"}, "cron is '61 . . . .': bad minute; write minute, hour"),
-        ({"cron": "@daily"}, "wrong number of fields"),
+        ({"cron": "daily"}, "wrong number of fields"),
         ({"cron": "0 0 30 2 *"}, "bad day-of-month"),
         ({"cron": "0 0 */31 2 MON#5"}, "matches no day of the next 50 years"),
         ({"cron": "0 0 * * 1#2/2"}, "bad"),
@@ -236,3 +238,83 @@ def test_the_number_of_schedules_and_the_size_of_a_plan_are_bounded() -> None:
     assert len(*schedule._compute_plans()) == 20
     schedule.now += 2 * HOUR
     assert [len(plan.slots) for plan in islice(*schedule._compute_plans(), 5)] == [100]
+
+
+@HOURLY
+def test_without_overlap_a_slot_is_skipped_while_the_last_job_waits_or_runs(rule: dict) -> None:
+    schedule = schedule_at()
+    schedule.add("report", **rule, overlap=False, attempts=2, backoff=HOUR)
+    schedule.add("other", **rule, queue="other")
+    live(schedule, 2 * HOUR)  # The job of 10:00 waits at 11:00,
+    job = schedule.jobs.claim("worker", 2 * HOUR)
+    live(schedule, HOUR)  # runs at 12:00,
+    schedule.jobs.fail(job.id, job.token, "oops")
+    schedule.add("report", **rule, overlap=False, attempts=2, backoff=HOUR)
+    live(schedule, HOUR)  # and waits for its second attempt at 13:00.
+    job = schedule.jobs.claim("worker")
+    schedule.jobs.fail(job.id, job.token, "for good")
+    live(schedule, HOUR)
+    assert ([job.payload.time, *slots(schedule)], slots(schedule, "other")) == (hours(10, 14), hours(*range(10, 15)))
+    assert [(each.overlap, each.skipped, each.dropped) for each in schedule.overview()] == [(False, 3, 0), (True, 0, 0)]
+
+    schedule.add("report", **rule, attempts=2, backoff=HOUR)
+    live(schedule, 2 * HOUR)
+    assert slots(schedule) == hours(15, 16)
+
+
+def test_version_1_refuses_what_a_server_of_0_3_would_refuse() -> None:
+    schedule = schedule_at()
+    schedule.version = 1
+    with pytest.raises(UpgradePending, match="upgrade txraft on all servers"):
+        schedule.add("report", every=HOUR, overlap=False)
+    with pytest.raises(ValueError, match="an interval has no time zone"):
+        schedule.add("report", every=HOUR, zone="utc")
+    assert schedule.overview() == []
+
+
+@HOURLY
+@pytest.mark.parametrize("zone", ["utc", "Utc"])
+def test_utc_may_be_written_in_small_letters(rule: dict, zone: str) -> None:
+    schedule = schedule_at()
+    encode_call(Schedule.add, ("report",), {**rule, "zone": zone})
+    schedule.add("report", **rule, zone=zone)
+    live(schedule, HOUR)
+    assert (slots(schedule), schedule.overview()[0].zone) == (hours(10), "UTC")
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("@hourly", "0 * * * *"),
+        (" @Daily\n", "0 0 * * *"),
+        ("@midnight", "0 0 * * *"),
+        ("@weekly", "0 0 * * 0"),
+        ("@monthly", "0 0 1 * *"),
+        ("@yearly", "0 0 1 1 *"),
+        ("@annually", "0 0 1 1 *"),
+        ("0 9 * * SAT-SUN", "0 9 * * 0,6"),
+        ("0 9 * * mon-sun", "0 9 * * *"),
+        ("0 9 * * 6-0", "0 9 * * 0,6"),
+        ("0 9 * * 7-2", "0 9 * * 0,1,2"),
+        ("0 9 * * 5-7", "0 9 * * 0,5,6"),
+        ("0 9 * * SUN-SUN", "0 9 * * 0"),
+        ("0 9 * * WED,FRI-MON", "0 9 * * 0,1,3,5,6"),
+        ("0 9 * * FRI-TUE/2", "0 9 * * 0,2,5"),
+        ("0 9 * March Saturday-Sunday", "0 9 * 3 0,6"),
+        ("0 9 1 NOV-FEB *", "0 9 1 1,2,11,12 *"),
+        ("0 9 30-2 * *", "0 9 1,2,30,31 * *"),
+        ("0 22-02 * * *", "0 0,1,2,22,23 * * *"),
+        ("58-1 50-10/10 9 * * *", "0,1,58,59 0,10,50 9 * * *"),
+    ],
+)
+def test_cron_has_nicknames_whole_names_and_ranges_that_wrap_around(written: str, meant: str) -> None:
+    expected = [*islice(CronSim(meant, START), 21)]
+    assert cron.slots_of(written, "UTC", START, expected[19], 100) == (expected[:20], expected[20])
+
+
+@pytest.mark.parametrize(
+    "written", ["@reboot", "@every 5m", "@", "0 9 * * 8-1", "0 9 * * SAT-SUN/0", "0 24-2 * * *", "0 9 * SAT-SUN *"]
+)
+def test_an_expression_that_only_looks_like_these_is_refused_as_it_was_written(written: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(f"cron is {written!r}")):
+        cron.slots_of(written, "UTC", START, START, 1)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from txraft.errors import LockLost, LockTimeout, QueueFull
 from txraft.parts.coordinator import Coordinator
 from txraft.parts.jobs import Claimed, Failed, Jobs, QueueInfo, Totals
-from txraft.parts.locks import Holder, LockInfo, Locks
+from txraft.parts.locks import Holder, LockInfo, Locks, Run
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ __all__ = [
     "Locks",
     "QueueFull",
     "QueueInfo",
+    "Run",
     "Schedule",
     "ScheduleInfo",
     "Slot",

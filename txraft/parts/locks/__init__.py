@@ -1,8 +1,8 @@
 """Locks and semaphores. `state` is replicated, and `holding` is the client's side."""
 
 from txraft.compat.moved import also_has_names_of
-from txraft.parts.locks.state import Holder, LockInfo, Locks
+from txraft.parts.locks.state import Holder, LockInfo, Locks, Run
 
-__all__ = ["Holder", "LockInfo", "Locks"]
+__all__ = ["Holder", "LockInfo", "Locks", "Run"]
 
 also_has_names_of(__name__, "txraft.parts.locks.state", "txraft.parts.locks.holding")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from txraft.parts.locks.holding import Hold
 
 MAX_COUNT = 1000
+MAX_RUNS = 1000
+"""For how many names of `Locks.once` the last run is kept."""
 PLACE = timedelta(seconds=10)
 """How long a place in the line lasts at most without renewal. So dead waiters are gone soon, whatever their leases."""
 
@@ -36,10 +38,12 @@ class Holder:
 
     :ivar owner: the name that the holder gave itself.
     :ivar token: its fencing token.
+    :ivar since: when it got the lock, in UTC. None: before all servers had txraft 0.4. `==` ignores it.
     """
 
     owner: str
     token: int
+    since: datetime | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,29 @@ class LockInfo:
     holders: list[Holder]
     held: int
     waiting: int
+
+
+@dataclass(frozen=True)
+class Run:
+    """
+    The last run of a name of `Locks.once`. Its times are in UTC.
+
+    :ivar owner: the name that the caller gave itself.
+    :ivar ended: None while it runs, and for ever if the caller has died.
+    :ivar status: its exit status. None like `ended`.
+    :ivar succeeded: the end of the last run with the status 0, which may be an earlier one. None: none is known.
+    """
+
+    name: str
+    owner: str
+    period: timedelta
+    started: datetime
+    ended: datetime | None
+    status: int | None
+    succeeded: datetime | None
+
+
+# Servers of release 0.3 read these three classes in snapshots. So what version 2 adds has attributes of its own.
 
 
 @dataclass(slots=True)
@@ -80,7 +107,7 @@ class _Lock:
 
 @dataclass(slots=True)
 class _Turn:
-    """The last turn of `Locks.once`. `due` is when the next period begins."""
+    """The last turn of `Locks.once`. `due` is when the next period begins. No claim: the turn was given back."""
 
     claim: str
     time: datetime
@@ -94,10 +121,15 @@ class Locks(Machine):
     A lock exists only while it is held. Every command may be repeated after `OutcomeUnknown`.
     """
 
+    version = 2
+
     _locks: dict[str, _Lock]
     _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
     _last_token: int
     _turns: dict[str, _Turn]
+    # From version 2 on:
+    _since: dict[int, datetime]  # When each holder got its lock, by token.
+    _runs: dict[str, tuple[str, Run]]  # The claim and the last run of each name, in the order of their starts.
 
     @helper
     def hold(
@@ -193,31 +225,69 @@ class Locks(Machine):
         return was_held
 
     @command
-    def once(self, name: str, period: timedelta, claim: str) -> bool:
+    def once(self, name: str, period: timedelta, claim: str, owner: str = "") -> bool:
         """
-        Return True to one claim in each period, by the cluster's time of day. This takes no lock.
+        Return True if the caller should run a task now, and False if it has already run in this period.
 
-        Periods have no fixed boundaries, which would separate callers whose clocks differ. The first turn begins one.
-        The next turn may be a tenth of a period early, but its period then begins on time. So callers that come once
-        in each period get a turn each time, and callers that come all the time get no more turns.
+        Use this when several hosts have the same cron job. It takes no lock. The first run begins a period, by the
+        cluster's time of day. The hosts' clocks differ, so the next call may succeed up to 10 % early: with a period of
+        one hour, after 54 minutes. Its period still begins on time, so early callers get no more runs.
 
         :param claim: a random text that identifies the caller. The same claim gets the same answer again.
+        :param owner: a name for people, which `last_run` shows.
         """
         require_text("name", name)
         require_duration("period", period, MIN_LEASE)
         require_text("claim", claim)
-        # Two for each one that is added, so that names of the past are forgotten without a timer.
-        for old in [*islice(self._turns, 2)]:
-            if (turn := self._turns.pop(old)).due > self.now:
-                self._turns[old] = turn
-        due = self.now
-        if (last := self._turns.get(name)) is not None:
+        require_text("owner", owner, may_be_empty=True)
+        self._forget_turns()
+        due, last = self.now, self._turns.get(name)
+        if last is not None:
             # The last caller may have had a longer period.
             due = max(due, min(last.due, last.time + period + period // 10))
-            if last.claim == claim or self.now < due - period // 10:
-                return last.claim == claim
-        self._turns[name] = _Turn(claim, self.now, due + period)
+            # A repeated request must not take the turn that its caller has given back.
+            if claim == (last.claim or self._runs.get(name, ("",))[0]):
+                return True
+        if last is None or self.now >= due - period // 10:
+            self._turns[name] = _Turn(claim, self.now, due + period)
+        elif not last.claim:
+            # The period keeps its end. Else a retry at noon would cost the next night its run.
+            self._turns[name] = replace(last, claim=claim)
+        else:
+            return False
+        if self.version >= 2:
+            self._begin_run(name, period, claim, owner)
         return True
+
+    @command
+    def finish_once(self, name: str, claim: str, status: int, give_back: bool = False) -> bool:
+        """
+        Record how a run of `once` has ended. Return False, and change nothing, if it is no longer the last run.
+
+        :param status: the exit status; 0 means success.
+        :param give_back: let the next caller of this period run the task, as after a failure.
+        """
+        require_number("status", status, -(2**31), 2**31 - 1)
+        if name not in self._runs or self._runs[name][0] != claim:
+            return False
+        run = self._runs[name][1]
+        if run.ended is None:
+            succeeded = self.now if status == 0 else run.succeeded
+            self._runs[name] = claim, replace(run, ended=self.now, status=status, succeeded=succeeded)
+            if give_back and name in self._turns:
+                self._turns[name] = replace(self._turns[name], claim="")
+        return True
+
+    @query
+    def last_run(self, name: str) -> Run | None:
+        """Return the last run of a name of `once`, or None. The 1,000 names that have run last are kept."""
+        return self._runs[name][1] if name in self._runs else None
+
+    @query
+    def last_runs(self, limit: int = 100) -> list[Run]:
+        """Return the last run of up to `limit` names of `once`, the newest first."""
+        require_number("limit", limit, 0, MAX_ROWS)
+        return [run for _, run in islice(reversed(self._runs.values()), limit)]
 
     @query
     def require(self, name: str, token: int) -> None:
@@ -243,7 +313,7 @@ class Locks(Machine):
     @query
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a lock, the oldest first."""
-        return [Holder(held.owner, held.token) for held in self._holders(name).values()]
+        return [Holder(held.owner, held.token, self._since.get(held.token)) for held in self._holders(name).values()]
 
     @query
     def size(self) -> int:
@@ -280,6 +350,35 @@ class Locks(Machine):
         assert self._ends == sorted(ends), "the timers aren't those of the leases"
         assert len(set(tokens)) == len(tokens), "two holders have the same token"
         assert all(0 < token <= self._last_token for token in tokens), "a token wasn't issued"
+        assert self._since.keys() <= {*tokens}, "a holder has left its time behind"
+
+    def _raise_counters(self, floor: int) -> None:
+        """
+        Skip the tokens that the cluster may have issued before a restore. See `txraft.typed.floor`.
+
+        A holder in the backup may have lost its lock later. So its token ends, and its claim gets a new one. The lock
+        stays taken until the holder has learned of that and releases it, or until its lease ends.
+        """
+        if self._last_token >= floor:
+            return
+        self._last_token = floor
+        for held in (held for lock in self._locks.values() for held in lock.holders.values()):
+            self._last_token += 1
+            if held.token in self._since:
+                self._since[self._last_token] = self._since.pop(held.token)
+            held.token = self._last_token
+
+    def _forget_turns(self) -> None:
+        """Look at two turns for each one that is added, so that names of the past are forgotten without a timer."""
+        for name in [*islice(self._turns, 2)]:
+            if (turn := self._turns.pop(name)).due > self.now:
+                self._turns[name] = turn
+
+    def _begin_run(self, name: str, period: timedelta, claim: str, owner: str) -> None:
+        succeeded = self._runs.pop(name)[1].succeeded if name in self._runs else None
+        self._runs[name] = claim, Run(name, owner, period, self.now, None, None, succeeded)
+        if len(self._runs) > MAX_RUNS:
+            del self._runs[next(iter(self._runs))]
 
     def _holders(self, name: str) -> dict[str, _Lease]:
         return self._locks[name].holders if name in self._locks else {}
@@ -294,6 +393,7 @@ class Locks(Machine):
         lock = self._locks[name]
         lease = (lock.holders if claim in lock.holders else lock.waiters).pop(claim)
         timers.remove(self._ends, (lease.end, name, claim))
+        self._since.pop(lease.token, None)
 
     def _pass_on(self, name: str) -> None:
         """Give a lock to its first waiters while it has space. Forget it if it stays free."""
@@ -302,6 +402,8 @@ class Locks(Machine):
             claim = next(iter(lock.waiters))
             lease = lock.holders[claim] = lock.waiters.pop(claim)
             lease.token = self._last_token = self._last_token + 1
+            if self.version >= 2:
+                self._since[lease.token] = self.now
         if not lock.holders:
             del self._locks[name]
 

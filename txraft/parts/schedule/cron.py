@@ -6,12 +6,44 @@ They depend on the library's version and on this machine's time zone files. So n
 
 from __future__ import annotations
 
+import re
 import zoneinfo
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
+from functools import partial
 from itertools import islice
 
 from cronsim import CronSim
+
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * SUN",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+_MONTHS = "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
+_WEEKDAYS = "SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
+_WHOLE_NAME = re.compile("|".join(f"{_MONTHS} {_WEEKDAYS}".split()))
+_RANGE = re.compile(r"(?<![^,])(\w+)-(\w+)(?:/([1-9][0-9]?))?(?![^,])", re.ASCII)
+
+
+def _field(first: int, last: int, names: str = "") -> dict[str, int]:
+    """Return the values of a field, by the ways to write them."""
+    numbers = {text: value for value in range(first, last + 1) for text in (str(value), f"{value:02}")}
+    return numbers | {name[:3]: value for value, name in enumerate(names.split(), first)}
+
+
+_FIELDS = (
+    *(_field(0, last) for last in (59, 59, 23)),
+    _field(1, 31),
+    _field(1, 12, _MONTHS),
+    _field(0, 6, _WEEKDAYS) | {"7": 7},
+)
+"""Second, minute, hour, day, month and weekday. Sunday is both 0 and 7."""
 
 
 def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) -> tuple[list[datetime], datetime]:
@@ -39,8 +71,9 @@ def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) ->
 
 
 def _times(cron: str, start: datetime, reverse: bool = False) -> Iterator[datetime]:
+    expression = _for_library(cron)
     try:
-        times = CronSim(cron, start, reverse)
+        times = CronSim(expression, start, reverse)
     except Exception as error:
         # Not only `CronSimError`: some odd expressions fail an assertion of the library.
         raise ValueError(
@@ -50,8 +83,31 @@ def _times(cron: str, start: datetime, reverse: bool = False) -> Iterator[dateti
     return (time.astimezone(UTC) for time in times)
 
 
+def _for_library(cron: str) -> str:
+    """Return an expression without what the library lacks: nicknames, whole names, and ranges that wrap around."""
+    if (nickname := cron.strip().lower()).startswith("@"):
+        if nickname not in NICKNAMES:
+            raise ValueError(f"cron is {cron!r}, which is unknown; use {', '.join(NICKNAMES)}, five fields, or `every`")
+        return NICKNAMES[nickname]
+    texts = _WHOLE_NAME.sub(lambda name: name[0][:3], cron.upper()).split()
+    if len(texts) not in (5, 6):
+        return cron
+    fields = zip(_FIELDS[-len(texts) :], texts, strict=True)
+    return " ".join(_RANGE.sub(partial(_unwrapped, values), text) for values, text in fields)
+
+
+def _unwrapped(values: dict[str, int], found: re.Match[str]) -> str:
+    """Return a range that passes the end of its field as a list: 5,6,0,1 for FRI-MON. Others stay as they are."""
+    first, last = values.get(found[1]), values.get(found[2])
+    if first is None or last is None or first <= last:
+        return found[0]
+    highest = 6 if "SUN" in values else max(values.values())
+    listed = [*range(first, highest + 1), *range(min(values.values()), last + 1)]
+    return ",".join(map(str, listed[:: int(found[3] or 1)]))
+
+
 def _zone(name: str) -> tzinfo:
-    if name == "UTC":
+    if name.upper() == "UTC":
         return UTC
     try:
         # Some systems have this name for their own zone, which may differ between servers.

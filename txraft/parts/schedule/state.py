@@ -14,7 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Literal
 
 from txraft import Machine, before_sending, command, helper, on_leader, query
-from txraft.errors import QueueFull
+from txraft.errors import QueueFull, UpgradePending
 from txraft.parts import timers
 from txraft.parts.arguments import LEASE, MAX_ROWS, require_duration, require_number, require_text
 from txraft.parts.jobs.state import ATTEMPTS, BACKOFF, Jobs, require_valid_job
@@ -59,6 +59,7 @@ class ScheduleInfo:
     :ivar next: the next slot, in UTC. None while the leader computes it, or can't.
     :ivar problem: why the leader can't compute it; else empty.
     :ivar dropped: how many slots got no job because the queue was full.
+    :ivar skipped: how many slots got no job because of `overlap=False`.
     """
 
     name: str
@@ -70,11 +71,13 @@ class ScheduleInfo:
     next: datetime | None
     problem: str
     dropped: int
+    overlap: bool = True
+    skipped: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """The arguments of `Schedule.add`."""
+    """The arguments of `Schedule.add` in version 1. Servers of release 0.3 read this class in snapshots."""
 
     every: timedelta | None
     cron: str | None
@@ -125,12 +128,16 @@ class Schedule(Machine):
     :ivar jobs: the queues of these jobs. Each holds 10,000 at most, and further slots get no job.
     """
 
+    version = 2
+
     jobs: Jobs[Slot] = Jobs(max_jobs=10_000)
 
     _entries: dict[str, _Entry]
     _dues: list[tuple[datetime, str]]  # Timers: due time and name of each planned schedule.
     _unplanned: dict[str, int]  # A plan must have this ticket, so that a late or repeated one does nothing.
     _last_ticket: int
+    # From version 2 on:
+    _skipped: dict[str, int]  # How many slots each schedule with `overlap=False` has skipped.
 
     @command
     @before_sending(_require_known)
@@ -146,6 +153,7 @@ class Schedule(Machine):
         grace: timedelta = GRACE,
         attempts: int = ATTEMPTS,
         backoff: timedelta = BACKOFF,
+        overlap: bool = True,
     ) -> None:
         """
         Add a schedule, whose first slot is after now. Pass either `every` or `cron`.
@@ -153,21 +161,29 @@ class Schedule(Machine):
         If the schedule exists with the same arguments, nothing changes. With other arguments, it begins anew.
 
         :param every: the slots are the multiples of this interval since 1970 in UTC. So an hour begins at minute 0.
-        :param cron: minute, hour, day, month and weekday, as in a crontab. A sixth field in front is the second.
+        :param cron: minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". A sixth field in
+            front is the second.
         :param zone: the time zone of `cron`, such as "Europe/Berlin".
         :param missed: which slots get a job after the cluster was down: "all" (the latest 100), the "last", or "none".
         :param grace: slots count as missed if the cluster is later than this.
         :param queue: for the jobs. See `Jobs.put`, also for `attempts` and `backoff`.
+        :param overlap: False: skip a slot while the schedule's last job still waits or runs, also between its attempts.
         :raises ValueError: an argument is wrong. Only a client checks `cron` and `zone`. If your command passes wrong
             ones, `overview` shows the problem.
         """
+        if self.version >= 2 and isinstance(zone, str) and zone.upper() == "UTC":
+            zone = "UTC"
         rule = _Rule(every, cron, zone, missed, queue, grace, attempts, backoff)
-        _require_valid(name, rule)
-        if name in self._entries and self._entries[name].rule == rule:
+        _require_valid(name, rule, overlap)
+        if not overlap and self.version < 2:
+            raise UpgradePending("overlap=False needs version 2 of Schedule; upgrade txraft on all servers")
+        if name in self._entries and (self._entries[name].rule, name not in self._skipped) == (rule, overlap):
             return
         if not self.remove(name) and len(self._entries) >= MAX_SCHEDULES:
             raise ValueError(f"there are {MAX_SCHEDULES} schedules already; remove one, or use delayed jobs")
         self._entries[name] = _Entry(rule, self.now, None, "", 0)
+        if not overlap:
+            self._skipped[name] = 0
         self._advance(name)
 
     @command
@@ -177,6 +193,7 @@ class Schedule(Machine):
             return False
         self._set_due(name, None)
         self._unplanned.pop(name, None)
+        self._skipped.pop(name, None)
         del self._entries[name]
         return True
 
@@ -184,7 +201,7 @@ class Schedule(Machine):
     def overview(self, limit: int = 100) -> list[ScheduleInfo]:
         """Return up to `limit` schedules, the oldest first."""
         require_number("limit", limit, 0, MAX_ROWS)
-        return [_info(name, entry) for name, entry in islice(self._entries.items(), limit)]
+        return [_info(name, entry, self._skipped.get(name)) for name, entry in islice(self._entries.items(), limit)]
 
     @helper
     def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[Slot]:
@@ -232,6 +249,7 @@ class Schedule(Machine):
         assert self._dues == sorted(dues), "the timers aren't those of the schedules"
         assert {*self._unplanned} == {*self._entries} - {name for _, name in dues}, "a schedule has no next slot"
         assert all(self._entries[name].after < due for due, name in dues), "a slot would get a second job"
+        assert self._skipped.keys() <= self._entries.keys(), "a removed schedule has left its count behind"
 
     def _advance(self, name: str) -> None:
         """Put the jobs of an interval up to now, and set its timer. Leave a cron expression to the leader."""
@@ -253,11 +271,17 @@ class Schedule(Machine):
         rule, entry.after = entry.rule, slots[-1]
         if rule.missed != "all" and self.now - slots[0] > rule.grace:
             slots = slots[-1:] if rule.missed == "last" or self.now - slots[-1] <= rule.grace else []
+        # A queue has one waiting or running job for each key.
+        key = name if name in self._skipped else None
         for time in slots:
+            before = self.jobs.totals().put
             try:
-                self.jobs.put(Slot(name, time), queue=rule.queue, attempts=rule.attempts, backoff=rule.backoff)
+                self.jobs.put(Slot(name, time), queue=rule.queue, key=key, attempts=rule.attempts, backoff=rule.backoff)
             except QueueFull:
                 entry.dropped += 1
+                continue
+            if self.jobs.totals().put == before:
+                self._skipped[name] += 1
 
     def _set_due(self, name: str, due: datetime | None) -> None:
         entry = self._entries[name]
@@ -268,7 +292,7 @@ class Schedule(Machine):
             timers.add(self._dues, (due, name))
 
 
-def _require_valid(name: str, rule: _Rule) -> None:
+def _require_valid(name: str, rule: _Rule, overlap: bool) -> None:
     require_text("name", name)
     require_text("zone", rule.zone)
     if (rule.every is None) == (rule.cron is None):
@@ -281,12 +305,13 @@ def _require_valid(name: str, rule: _Rule) -> None:
             raise ValueError(f"zone is {rule.zone!r}, but an interval has no time zone; use `cron`")
     if rule.missed not in ("all", "last", "none"):
         raise ValueError(f"missed is {rule.missed!r}; use 'all', 'last' or 'none'")
+    if not isinstance(overlap, bool):
+        raise TypeError(f"overlap is {overlap!r}; use True or False")
     require_duration("grace", rule.grace, SECOND)
     require_valid_job(rule.queue, rule.attempts, rule.backoff)
 
 
-def _info(name: str, entry: _Entry) -> ScheduleInfo:
+def _info(name: str, entry: _Entry, skipped: int | None) -> ScheduleInfo:
     rule, due = entry.rule, None if entry.problem else entry.due
-    return ScheduleInfo(
-        name, rule.every, rule.cron, rule.zone, rule.missed, rule.queue, due, entry.problem, entry.dropped
-    )
+    arguments = rule.every, rule.cron, rule.zone, rule.missed, rule.queue
+    return ScheduleInfo(name, *arguments, due, entry.problem, entry.dropped, skipped is None, skipped or 0)
