@@ -18,6 +18,7 @@ import msgspec
 
 from txraft.typed.encoding import Codec, parts_of
 from txraft.typed.generics import Arguments, arguments_of, class_of, substitute
+from txraft.typed.transactions import Undo
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")
@@ -87,6 +88,7 @@ class Machine:
     """
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
+    _txraft_undo: Undo = Undo()  # With a `Database`, all parts share another one. This one records nothing.
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
