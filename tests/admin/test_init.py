@@ -6,6 +6,7 @@ import pathlib
 import socket
 
 import pytest
+from cryptography import x509
 from twisted.internet import reactor
 
 from tests.support.processes import free_base_port
@@ -13,6 +14,7 @@ from txraft.admin.cli import dev
 from txraft.admin.cli.connection import target_of
 from txraft.admin.cli.raftctl import main, parse
 from txraft.config.plugins import find_state_machine
+from txraft.net.certificates import operator_in
 from txraft.server.assembly import make_server
 from txraft.server.plan import make_plan
 
@@ -61,7 +63,29 @@ def test_a_later_server_gets_the_settings_of_the_others_unless_options_differ():
     common = {"state_machine=bank:Bank", "client_port=29921", "cluster_name=shop", "metrics_port=4000"}
     for host, own in (("10.0.0.4", "data_dir='~/my data'"), ("10.0.0.5", "data_dir=/big")):
         assert {*common, own} <= set(pathlib.Path(host, "raft.conf").read_text().splitlines())
-    assert [path.parent.name for path in pathlib.Path("certs").rglob("client.key")] == ["olga"]
+    assert {path.parent.name for path in pathlib.Path("certs").rglob("client.key")} == {"olga", "client"}
+
+
+@pytest.mark.parametrize(
+    ("options", "operator", "client"),
+    [
+        ([], "operator", "client"),
+        (["--client=shop"], "operator", "shop"),
+        (["--operator=client"], "client", "program"),
+        (["--client=operator"], "admin", "operator"),
+    ],
+)
+def test_programs_get_a_certificate_without_an_operators_rights(capsys, options, operator, client):
+    assert main(["init", "10.0.0.1", *options]) == 0
+    assert f"Copy certs/{client}/ to the programs" in capsys.readouterr().out
+    files = pathlib.Path("certs").rglob("client.pem")
+    rights = {file.parent.name: bool(operator_in(x509.load_pem_x509_certificate(file.read_bytes()))) for file in files}
+    assert rights == {operator: True, client: False}
+
+
+def test_one_name_for_the_client_and_the_operator_writes_nothing():
+    assert main(["init", "10.0.0.1", "--client=ann", "--operator=ann"]) == 2
+    assert [*pathlib.Path().iterdir()] == []
 
 
 def test_servers_on_one_machine_share_no_port_and_no_data():

@@ -18,7 +18,8 @@ from typing import Any
 import pytest
 
 from tests.support.client_bank import Bank
-from txraft.client import AsyncClient
+from txraft import Machine, command
+from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.protocol import Ready
 from txraft.client.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
@@ -212,3 +213,32 @@ def test_a_signal_handler_that_calls_in_the_middle_of_a_call_gets_an_error(clien
     client._protocol.received = interrupted  # type: ignore[method-assign]
     assert deposit("ann", 1) == 1
     assert deposit("ann", 1) == 2
+
+
+class Door(Machine):
+    bank: Bank
+
+    @command
+    def close(self) -> int:
+        return 0
+
+
+@pytest.mark.parametrize("close", [disconnect, lambda bank: bank.close()])
+def test_a_client_is_closed_without_with(client, close):
+    bank = connect(Bank, client.servers)
+    assert bank.deposit("ann", 1) == 1
+    close(bank)
+    close(bank)
+    with pytest.raises(Unavailable, match="closed"):
+        bank.deposit("ann", 1)
+
+
+def test_a_command_with_the_name_close_stays_a_command_and_a_part_has_no_close(client):
+    door = connect(Door, client.servers)
+    assert (door.close(), door.close()) == (1, 2)
+    assert not hasattr(door.bank, "close")
+    disconnect(door)
+    with pytest.raises(Unavailable, match="closed"):
+        door.close()
+    with pytest.raises(TypeError, match="pass an object from `connect`"):
+        disconnect(Door())

@@ -1,7 +1,7 @@
 """
 Clients of typed state machines.
 
-- `blocking`: `connect` and `watch`, for ordinary programs.
+- `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs.
 - `aio`: `AsyncClient`, for asyncio.
 - `deferred`: `DeferredClient`, for Twisted.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
@@ -13,13 +13,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from txraft.client.aio import AsyncClient
-from txraft.client.blocking import connect, watch
+from txraft.client.blocking import connect, disconnect, watch
 from txraft.client.remote import Remote
 
 if TYPE_CHECKING:
     from txraft.client.deferred import DeferredClient
 
-__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "watch"]
+__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "watch"]
 
 
 def __getattr__(name: str) -> object:

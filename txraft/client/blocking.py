@@ -12,16 +12,17 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, ParamSpec, Self, TypeVar, cast
+from typing import Any, ParamSpec, Protocol, Self, TypeVar, cast
 
 import attrs
 
 from txraft.client.driver import begin, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
-from txraft.client.remote import StandIn
+from txraft.client.remote import Caller, StandIn
 from txraft.errors import Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls import encode_call
+from txraft.typed.generics import class_of
 from txraft.typed.machine import name_parts
 
 M = TypeVar("M")
@@ -51,7 +52,8 @@ def connect(
         with connect(Bank, "10.0.0.1:29921,10.0.0.2:29921") as bank:
             bank.deposit("ann", 20)
 
-    The end of `with` closes the connection. Without `with`, it stays open for as long as the program runs.
+    The end of `with` closes the connection. Without `with`, it stays open until `disconnect(bank)`, or until the
+    program ends.
 
     The servers carry out each command once, also if the leader fails meanwhile. A call raises what the method raises on
     the servers, and:
@@ -72,8 +74,19 @@ def connect(
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
-    name_parts(machine)
-    return cast(M, _Proxy(machine, _Client(servers, timeout, tls_dir, (user, password))))
+    return proxy_for(machine, _Client(servers, timeout, tls_dir, (user, password)))
+
+
+def disconnect(client: object) -> None:
+    """
+    Close an object from `connect`, as the end of `with` does. Its later calls raise `Unavailable`.
+
+    `client.close()` does the same, unless the machine has a `close` of its own. Type checkers accept only this
+    function.
+    """
+    if not isinstance(client, _Proxy):
+        raise TypeError(f"{client!r} can't be disconnected; pass an object from `connect`")
+    client.txraft_client.close()
 
 
 def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
@@ -100,17 +113,42 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
         client.close()
 
 
+class BlockingClient(Protocol):
+    """What makes the calls of an object from `connect`. `_Client` describes the methods."""
+
+    def outcome(
+        self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None = None
+    ) -> bytes | Exception: ...
+
+    def twin(self) -> BlockingClient: ...
+
+    def caller(self) -> Caller: ...
+
+    def close(self) -> None: ...
+
+
+def proxy_for(machine: type[M], client: BlockingClient) -> M:
+    """Return what `connect` returns, for any client."""
+    name_parts(machine)
+    return cast(M, _Proxy(machine, client))
+
+
 class _Proxy(StandIn):
     """What `connect` returns, and each of its parts."""
 
-    txraft_client: _Client
+    txraft_client: BlockingClient
 
-    def __init__(self, machine: type, client: _Client, path: str = "") -> None:
+    def __init__(self, machine: type, client: BlockingClient, path: str = "") -> None:
         super().__init__(machine, path, partial(_Method, client), client.caller)
         vars(self).update(txraft_client=client)
 
     def txraft_part(self, path: str) -> StandIn:
         return _Proxy(self.txraft_machine, self.txraft_client, path)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "close" and not self.txraft_path and not hasattr(class_of(self.txraft_machine), name):
+            return self.txraft_client.close
+        return super().__getattr__(name)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Proxy, (self.txraft_machine, self.txraft_client, self.txraft_path)
@@ -126,7 +164,7 @@ class _Proxy(StandIn):
 class _Method:
     """A command or query of a machine, with the client that calls it."""
 
-    client: _Client
+    client: BlockingClient
     method: Callable[..., Any]
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> object:

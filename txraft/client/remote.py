@@ -124,6 +124,11 @@ class Remote:
         """Whether the client is closed, so that calls will never work again. A twin outlives its client."""
         return self._caller.is_closed
 
+    @property
+    def _ends_idle_workers(self) -> bool:
+        """Whether a worker's loop ends when no job is due. Only the clients of `txraft.testing` want that."""
+        return getattr(self._caller, "ends_idle_workers", False)
+
     async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """
         Execute a command or a query. Return its result, or raise its exception, as the calls of `connect` do.

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
-from txraft.admin.cli.mistakes import checking_argument, writing_files
+from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.config.keys import KEYS
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
 from txraft.config.values import unwrap
@@ -27,8 +27,9 @@ _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name", "metrics_port")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Without SERVER, write a raft.conf for one server on this machine. Otherwise, write a directory for each "
-        "server, with its raft.conf and its certificate. Run the command again in the same place for a server that "
-        "you will add: it gets the settings of the others. Existing files stay unchanged."
+        "server, with its raft.conf and its certificate, and certificates for an operator and a client. Run the "
+        "command again in the same place for a server that you will add: it gets the settings of the others. Existing "
+        "files stay unchanged."
     )
     parser.epilog = "Example: raftctl init 10.0.0.1 10.0.0.2 10.0.0.3"
     parser.add_argument(
@@ -54,6 +55,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         type=certs.client_name,
         help="name in the certificate with which you operate the cluster (default: operator)",
+    )
+    parser.add_argument(
+        "--client",
+        metavar="NAME",
+        type=certs.client_name,
+        help="name in the certificate with which your programs connect (default: client)",
     )
 
 
@@ -104,9 +111,11 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         )
     known = [path for path in home.glob(f"*/{DEFAULT_FILE}") if path.read_bytes().startswith(_HEADER.encode())]
     _complete(options, min(known, default=None))
-    operator = home / "certs" / (options.operator or "operator")
+    operator, client = _certificates_of(options)
     operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
-    made = certs.write_certificates(str(home / "certs"), [format_address(*each) for each in new], operators=operators)
+    clients = [] if client.exists() or (known and not options.client) else [client.name]
+    new_ids = [format_address(*server) for server in new]
+    made = certs.write_certificates(str(home / "certs"), new_ids, clients, operators=operators)
     for server, certificate in zip(new, made, strict=False):
         _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
@@ -116,7 +125,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         text = _server_text(options, server, place, () if known else servers)
         certs.write_file(str(directories[server] / DEFAULT_FILE), text, 0o666)
     first = parse_address(servers[0][0], int(KEYS["http_server_port"].default or 0))
-    ids = " ".join(format_address(*server) for server in new)
+    ids = " ".join(new_ids)
     return [
         *(f"Wrote {directories[server]}/, with {DEFAULT_FILE} and tls/." for server in new),
         "Copy each directory to its machine, and run `twistd -n raftcore` in it.",
@@ -124,8 +133,18 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         "a cluster that has never started, begin anew in an empty directory."
         if known
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
+        *([f"Copy {client}/ to the programs that use the cluster. It is their tls_dir."] if clients else []),
         f"Keep {home / 'certs' / 'ca.key'} secret, and away from the servers: with it, anybody can join the cluster.",
     ]
+
+
+def _certificates_of(options: argparse.Namespace) -> tuple[pathlib.Path, pathlib.Path]:
+    """Return the directories of the operator's and the client's certificates. A name that was given comes first."""
+    operator = options.operator or ("operator" if options.client != "operator" else "admin")
+    client = options.client or ("client" if operator != "client" else "program")
+    if operator == client:
+        raise WrongUsage(f"{client} can't be a client and an operator; use two names")
+    return pathlib.Path(options.dir, "certs", operator), pathlib.Path(options.dir, "certs", client)
 
 
 def _copy_files(source: pathlib.Path, target: pathlib.Path) -> None:
