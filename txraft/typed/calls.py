@@ -207,9 +207,15 @@ def lines_of(error: BaseException) -> list[str]:
 _ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
 
 
+def error_parts(outcome: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
+    """Return the type, the arguments and the attributes of the exception in an outcome that begins with `!`."""
+    name, arguments, attributes = _ERROR.decode_exactly(outcome[1:])
+    return name, arguments, attributes
+
+
 def error_in(outcome: bytes) -> str:
     """Return the type and the text of the exception in an outcome that begins with `!`."""
-    name, arguments, _ = _ERROR.decode_exactly(outcome[1:])
+    name, arguments, _ = error_parts(outcome)
     return f"{name}: {', '.join(map(str, arguments))}"
 
 
