@@ -448,7 +448,7 @@ class Reconfiguration:
             if problem is not None:
                 self._abandon(server_id, f"{server_id} could not catch up: {problem}")
                 return
-        if not slow:
+        if not slow and not raft.holds_votes:
             self._begin_joint(raft.membership)
 
     def _begin_joint(self, membership: Membership) -> None:

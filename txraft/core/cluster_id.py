@@ -2,7 +2,8 @@
 Cluster ids. They keep servers of different clusters apart. See `docs/identity.md`.
 
 An id is `NAME.NUMBER.SUFFIX`; the last two parts are its epoch. A new cluster's id is a digest of the data directories
-in its first entry. A restore draws a new id. A recovery keeps NAME, counts NUMBER up, and draws SUFFIX.
+in its first entry. A restore takes SUFFIX from the id of its new data directory. A recovery keeps NAME, counts NUMBER
+up, and draws SUFFIX.
 
 Releases before 0.3 derived NAME from raft.conf, and the first leader drew the epoch. Their servers may have NAME alone.
 """
@@ -50,6 +51,11 @@ def of_directories(incarnations: Iterable[tuple[str, int]]) -> str:
 def first_epoch(name: str, random_bits: int) -> str:
     """Return the id of a cluster that was never recovered. Only the lowest 32 of `random_bits` are used."""
     return f"{name}.0.{random_bits & 0xFFFFFFFF:08x}"
+
+
+def is_restored_to(cluster_id: str, incarnation: int) -> bool:
+    """Return whether `raftctl restore` has made this cluster in the data directory with this id."""
+    return cluster_id == first_epoch(name_of(cluster_id), incarnation)
 
 
 def next_epoch(cluster_id: str, random_bits: int) -> str:

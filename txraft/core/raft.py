@@ -168,6 +168,8 @@ class Raft:
     """
     holds_time = False
     """Set by the owner: new entries get the elapsed time of the last one. So no timer of the machine fires at them."""
+    holds_votes = False
+    """Set by the owner: new servers may catch up, but don't become voters yet."""
     _monotonic_ms = 0
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""

@@ -148,6 +148,7 @@ class Deployments:
         """:param served_index: see `Recovered`."""
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._is_new = raft.log.last_index == 0
+        self._upgrades.start(raft)
         self.note(raft)
 
     def receive(self, sender: str, payload: bytes) -> bool:
@@ -174,7 +175,7 @@ class Deployments:
             self._lead(leader)
         held, was_on_standby = server.holds_commands, server.is_on_standby
         server.holds_commands = raft.role is not self._settled
-        raft.holds_time = server.holds_commands or self._is_handing_over
+        raft.holds_time = server.holds_commands or server.may_owe_floor or self._is_handing_over
         server.is_on_standby = not state.is_trusted or self._is_handing_over
         server.is_unconfirmed = bool(state.doubt_index) and not self._may_keep_state(raft)
         self.is_busy = server.is_on_standby or (server.holds_commands and isinstance(raft.role, Leader))

@@ -38,6 +38,7 @@ class LocalServer:
     :ivar is_on_standby: whether this server refuses clients because of a deployment. See `txraft.node.deployments`.
     :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
+    :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.rebirth`.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class LocalServer:
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
-        self.is_on_standby = self.is_unconfirmed = self.holds_commands = False
+        self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
 
     @property
     def can_serve(self) -> bool:

@@ -17,6 +17,7 @@ from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
 from txraft.interfaces import ILeveledMachine, IMachineWithParts, IStateMachine, IVersionedMachine
 from txraft.node.local_server import LocalServer
+from txraft.node.rebirth import Rebirth
 
 
 class Upgrades:
@@ -38,6 +39,7 @@ class Upgrades:
         self._migrating: tuple[Leader | None, int] = None, 0
         """The leadership that has appended the last entry of a migration, and that entry."""
         self._transport = server.transport
+        self._rebirth = Rebirth(server, self._machine)
         self.is_settled = False
         self._required = self._found = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
@@ -45,6 +47,13 @@ class Upgrades:
         self._leader: Leader | None = None
         self._earlier_index = 0
         """The end of the log when `_leader` began to lead; 0 if there was no command in it."""
+
+    def start(self, raft: Raft) -> None:
+        """Call this before the first flush."""
+        self._rebirth.start(raft)
+        if self._server.may_owe_floor:
+            # A server of release 0.3 would stop at that entry, so it can't join. This server is the only voter.
+            self.found(Level.V0_4)
 
     @property
     def active_level(self) -> Level:
@@ -101,6 +110,12 @@ class Upgrades:
         if self._server.holds_commands:
             self.is_settled = False
             return
+        self._propose_upgrade(leader)
+        if self._server.may_owe_floor:
+            self.is_settled = False
+            self._rebirth.propose(leader)
+
+    def _propose_upgrade(self, leader: Leader) -> None:
         upgrade = self._machine.upgrade
         self.is_settled &= upgrade is None
         if upgrade is not None and not self._may_change_version(leader):
@@ -120,7 +135,9 @@ class Upgrades:
 
     @property
     def holds_commands(self) -> bool:
-        """Whether this server, if it leads, must append no command: a migration has begun, and hasn't ended here."""
+        """Whether this server, if it leads, must append no command: it owes a floor, or a migration hasn't ended."""
+        if self._server.may_owe_floor and not self._server.holds_commands:
+            return True
         if self.switching is None:
             return False
         return bool(self.switching.pending_index) or (self._migrating[0] is not None and self._awaits_own_entry())

@@ -47,6 +47,7 @@ from txraft.typed.carrying import copy_as
 from txraft.typed.counts import BugLog, Count
 from txraft.typed.digest import METHOD, Fields, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
+from txraft.typed.floor import FLOOR, Floor, has_counters
 from txraft.typed.generics import class_of
 from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
 from txraft.typed.machine import OF_ENTRY, Machine, lost_timers, make
@@ -80,13 +81,14 @@ class _NoCall(msgspec.Struct, array_like=True, tag=""):
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
-    """The first chunk of a snapshot. `switches` is left out before the first migration, since 0.3 would refuse it."""
+    """The first chunk of a snapshot. The last two fields are left out until they are used, since 0.3 refuses them."""
 
     index: int
     time_ms: int
     elapsed_ms: int
     in_force: InForce | None
     switches: Switches = Switches()
+    floor: Floor = Floor()
 
 
 _heads = Codec(_Head)
@@ -109,6 +111,7 @@ class TypedStateMachine:
     :ivar counts: of the active commands and queries, by their names with the path.
     :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
     :ivar switching: the migrations to later classes.
+    :ivar floor: see `txraft.typed.floor`.
     """
 
     _log = Logger()
@@ -129,6 +132,7 @@ class TypedStateMachine:
             # Now, since a deployment may replace the files.
             code_of(each.old)
         self.switching = Switching(self, self._lineage)
+        self.floor = Floor()
         self._use(machine, made)
         self._follow(None)
         if self._layout.is_new:
@@ -368,6 +372,10 @@ class TypedStateMachine:
 
     def _apply_own(self, entry: bytes) -> bytes:
         """Apply an entry that no client has sent."""
+        if entry.startswith(FLOOR):
+            self.floor = self.floor.after(entry, self.position[1])
+            self.floor.raise_counters(self.parts.values() if self.in_force else ())
+            return b""
         if not entry.startswith(FROM_LEADER):
             return self._upgrade(upgrades.decode(entry[1:]))
         call = entry[len(FROM_LEADER) :]
@@ -381,6 +389,15 @@ class TypedStateMachine:
             name = self.method_of(call).__qualname__
             self._log.warn("the leader's command {name} raised {error}", name=name, error=error_in(outcome))
         return outcome
+
+    @property
+    def has_counters(self) -> bool:
+        """Whether this server's class has a part that issues tokens or ids."""
+        return any(has_counters(part.machine) for part in layout_of(self._lineage.newest).parts.values())
+
+    def floor_entry(self, cluster_id: str) -> bytes | None:
+        """Return the entry that raises the counters of a restored or recovered cluster. None: it was applied."""
+        return None if self.floor.cluster_id == cluster_id else FLOOR + cluster_id.encode()
 
     # -- versions
 
@@ -424,6 +441,7 @@ class TypedStateMachine:
                 vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
             parts = {path: each.schema for path, each in entry.parts.items()}
             self._follow(follow(self.in_force, entry.schema, entry.level, parts))
+            self.floor.raise_counters(self.parts.values())
             for path, version in self.versions().items():
                 if version != before.get(path):
                     name = full_name(self._name, path).rstrip(".")
@@ -441,6 +459,7 @@ class TypedStateMachine:
         position = self.position
         self._use(other.running_class, other.machine)
         self.follow_from(other.in_force, position)
+        self.floor.raise_counters(self.parts.values())
 
     @property
     def position(self) -> tuple[int, int, int]:
@@ -555,8 +574,10 @@ class TypedStateMachine:
         :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
         state = self._state(self._schemas or self._own)
-        switches = [self.switching.state] if self.switching.state != Switches() else []
-        head = _heads.encode((*self.position, self.in_force, *switches))
+        later = [self.switching.state, self.floor]
+        while later and later[-1] in (Switches(), Floor()):
+            later.pop()
+        head = _heads.encode((*self.position, self.in_force, *later))
         return chain([head], self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
 
     def _chunks_of_0_2(self, state: dict[str, object]) -> Iterator[bytes]:
@@ -647,6 +668,7 @@ class _Restoring:
         replica._follow(head.in_force)
         replica.machine._position = head.index, head.time_ms, head.elapsed_ms
         replica.switching.restore(head.switches)
+        replica.floor = head.floor
 
 
 def is_typed_snapshot(first_chunk: bytes) -> bool:

@@ -26,6 +26,7 @@ from txraft.typed.calls import STOPPING, lines_of, tags_of
 from txraft.typed.carrying import Alive, copy_as, migrate
 from txraft.typed.digest import METHOD
 from txraft.typed.encoding import Codec
+from txraft.typed.floor import FLOOR
 from txraft.typed.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
 from txraft.typed.machine import Machine
 from txraft.typed.migration import Lineage, Migration, title_of, version_of
@@ -426,7 +427,7 @@ def require_log_fit(
                 pending = None
             continue
         pending = None
-        if data.startswith(UPGRADE) and not data.startswith(FROM_LEADER):
+        if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR)):
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             entries = {"": upgrade, **upgrade.parts}
             if {path: each.after for path, each in entries.items() if each.after} == versions:

@@ -296,8 +296,9 @@ def restore_backup(
             f"{path}: this is a backup of the state machine {machine_name(saved.machine)!r}, but raft.conf says "
             f"{machine_name(machine)!r}. Correct state_machine, or choose another backup"
         )
-    cluster_id = first_epoch(cluster_id_of(config.cluster_name, [config.server_id]), secrets.randbits(32))
     incarnation = secrets.randbits(63) + 1
+    # By these bits, the server knows that it was restored. See `txraft.node.rebirth`.
+    cluster_id = first_epoch(cluster_id_of(config.cluster_name, [config.server_id]), incarnation)
     server = new_server(saved, Identity(cluster_id, config.server_id, incarnation, machine or saved.machine))
     try:
         server.meta.members()
