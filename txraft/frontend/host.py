@@ -13,12 +13,13 @@ from twisted.internet.task import LoopingCall
 from twisted.internet.threads import deferToThreadPool
 
 from txraft.core.levels import CURRENT
-from txraft.errors import FatalError, NotLeader
+from txraft.errors import FatalError, NotLeader, Refusal
 from txraft.frontend.connection import VANISHED_S, Connection, ConnectionFactory, ConnectionLimits
 from txraft.frontend.logins import Logins
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node import NodeStatus, RaftNode
 from txraft.node.memory import peak_bytes, resident_bytes
+from txraft.node.pending import Waiter
 from txraft.node.reason import Check, Reason
 
 _DEFAULT_LIMITS = ConnectionLimits()
@@ -151,6 +152,22 @@ class Host(MultiService):
             return await self._node.watches.wait(request, is_news)
 
         return Deferred.fromCoroutine(next_answer())
+
+    def submit_with_key(self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter) -> None:
+        """
+        Do what `submit` does, but apply the command only once, however often any server gets it with this key.
+
+        A repetition gets the first result. See `txraft.sessions.idempotency` for the `Failure` that may replace it.
+
+        :param user: the name of the user that the key belongs to; empty for a client that hasn't logged in.
+        :param arguments: what must be the same in each repetition.
+        :raises Refusal: nothing was done. It is `UpgradePending` while a member may have a release before 0.4.
+        """
+        self._node.keyed.submit(user, key, arguments, command, waiter)
+
+    def why_not_serving(self) -> Refusal | None:
+        """Return why this server refuses all requests, such as on standby during a deployment, or None."""
+        return self._node.why_not_serving()
 
     def status(self) -> NodeStatus:
         """Return this server's role, the leader and the members. Cheap."""

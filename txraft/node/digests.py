@@ -19,6 +19,7 @@ from txraft.errors import ChildFailed
 from txraft.interfaces import IComparedMachine
 from txraft.node.forking import IForker
 from txraft.node.state import State
+from txraft.sessions.idempotency import PART
 
 INLINE_MS = 10
 """If the last digest took longer than this, a child computes the next one."""
@@ -100,6 +101,8 @@ class Digester:
     def _compute(self, progress: Callable[[int], None]) -> Digest:
         began = self.cpu_s()
         parts = sorted(self._state.run(self.machine.digest, progress).items())
+        if (keys := self._state.sessions.idempotency).is_used:
+            parts.insert(0, (PART, keys.digest(progress)))
         hashes: dict[str, Any] = {}
         for number, (name, data) in enumerate(parts):
             shown = name[:_MAX_NAME_CHARACTERS] if number < MAX_PARTS else "other parts"

@@ -269,7 +269,10 @@ class Forwarder:
 
     :ivar outbox: the commands of this server's clients that another leader must append.
     :ivar has_news: whether messages wait for the next flush of the transport, or reads can be answered.
+    :ivar is_too_early: whether a message has an entry that not all members can read.
     """
+
+    is_too_early: Callable[[Propose], bool] = staticmethod(lambda message: False)
 
     def __init__(
         self, server: LocalServer, proposals: Proposals, reads: Reads, reserve: Callable[..., None], rng: random.Random
@@ -442,6 +445,8 @@ class Forwarder:
             leader = server.leadership()
             may_only_listen = raft.is_outsider(sender) and sender in leader.reconfiguration.uninformed
             if raft.term != message.term or sender not in leader.progress or may_only_listen:
+                raise server.not_leader(raft)
+            if self.is_too_early(message):
                 raise server.not_leader(raft)
             self._reserve(sum(sizes), 0, len(sizes), forward=False, needs_state=False)
         except Refusal as refusal:

@@ -56,6 +56,7 @@ from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.forking import IForker
 from txraft.node.forwarding import Forwarder
 from txraft.node.identity import Belonging, PeerDisks
+from txraft.node.keyed_commands import KeyedCommands
 from txraft.node.leadership import Succession
 from txraft.node.links import Links
 from txraft.node.local_server import LocalServer, Phase
@@ -168,6 +169,8 @@ class RaftNode(Service):
         """Make the parts that look after versions, snapshots, replicas and the leadership."""
         server, state, store = self._server, self._state, self._store
         self.upgrades = upgrades = Upgrades(server, self.machine)
+        self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
+        self._forwarder.is_too_early = self.keyed.is_too_early
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
         snapshots.on_restored = self._restored
         propose, end_reads = self.propose_check_entry, self.end_reads
@@ -372,6 +375,13 @@ class RaftNode(Service):
         except UncommittedFull:
             raise Overloaded("max_uncommitted_bytes", self.settings.max_uncommitted_bytes) from None
         self._server.arm_flush()
+
+    def why_not_serving(self) -> Refusal | None:
+        """Return why this server refuses all clients: it isn't running, is on standby, or is quarantined. Else None."""
+        raft = self.raft
+        if raft is None or self._server.phase is not Phase.RUNNING:
+            return self._server.stopped()
+        return self._refusal(raft) if self._server.is_quarantined or self._server.is_on_standby else None
 
     def _refusal(self, raft: Raft) -> Refusal:
         """Return why this server's state gives no results."""
@@ -794,6 +804,7 @@ class RaftNode(Service):
             self.replicas.tick(raft)
             self.deployments.tick(raft)
             self.migrations.tick(raft)
+            self.keyed.tick()
             self.succession.tick(raft)
         except Exception as error:
             self.fail_with(error)

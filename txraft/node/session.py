@@ -14,8 +14,9 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from txraft.errors import NOTHING_DONE, AnswerNotKept, OutcomeUnknown, SessionExpired
+from txraft.errors import NOTHING_DONE, AnswerNotKept, NotAllowed, OutcomeUnknown, SessionExpired
 from txraft.node.pending import Waiter
+from txraft.sessions.idempotency import TooManyKeys
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]
 """See `RaftNode.propose_in_session`."""
@@ -107,8 +108,8 @@ def repeat_if_unknown(
     async def repeat(unknown: OutcomeUnknown) -> Any:
         while clock.seconds() < deadline:
             try:
-                # An earlier attempt may have been carried out before the session expired.
-                return [Failure(unknown) if has_expired(result) else result for result in await propose()]
+                # An earlier attempt may have been carried out before the session expired, or the user was removed.
+                return [Failure(unknown) if hides_outcome(result) else result for result in await propose()]
             except OutcomeUnknown as error:
                 unknown = error
             except NOTHING_DONE:
@@ -134,6 +135,6 @@ class Repeating:
         outcome.addCallbacks(lambda results: self.callback(results[0]), lambda last: self.waiter.errback(last.value))
 
 
-def has_expired(result: object) -> bool:
-    """Whether a command wasn't carried out because its session has expired."""
-    return isinstance(result, Failure) and isinstance(result.value, SessionExpired)
+def hides_outcome(result: object) -> bool:
+    """Whether an entry was refused for a reason that leaves open what an earlier attempt has done."""
+    return isinstance(result, Failure) and isinstance(result.value, SessionExpired | NotAllowed | TooManyKeys)

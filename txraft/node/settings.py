@@ -40,6 +40,9 @@ class NodeSettings:
     max_pending_reads: int = 10_000
     max_sessions: int = 10_000
     max_session_answers: int = 1000
+    idempotency_age: int = 86_400_000
+    max_idempotency_keys: int = 1_000_000
+    max_idempotency_bytes: int = 256 << 20
     apply_slice_ms: int = 10
     forward_timeout: int = 5000
     stop_timeout: int = 5000

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextvars import copy_context
 from decimal import getcontext, setcontext
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, inlineCallbacks
@@ -31,6 +32,7 @@ from txraft.node.pending import Proposals
 from txraft.node.replay_watch import ReplayWatch
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Point
+from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
 
@@ -236,12 +238,17 @@ class State:
             if isinstance(entry, Opening):
                 outcome = table.open(index, entry)
             elif isinstance(entry, UserChange):
-                outcome = table.users.apply(entry)
+                outcome = table.change_user(entry)
+            elif isinstance(entry, KeyedCommand):
+                outcome = table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
             elif outcome is PENDING:
                 outcome = table.admit(entry)
             results.append(outcome)
         self._apply_admitted(run, admitted, results)
         return results
+
+    def _apply_one(self, index: int, time_ms: int, command: bytes) -> object:
+        return self._apply_commands(index, [command], time_ms)[0]
 
     def _apply_admitted(self, run: EntryRun, admitted: list[SessionCommand], results: list[object]) -> None:
         """Apply the admitted commands, which follow the entries that already have results."""

@@ -14,9 +14,10 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "c"  a command: 8 bytes index and 4 nonce of its session, 8 sequence, 8 lowest sequence whose answer is still
          wanted; then the command
     "u"  changes a user, see `txraft.sessions.users`
+    "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
 
 **The table in a snapshot.** Each session is followed by its answers. The users come first, then the
-comparisons of replicas (`txraft.sessions.comparisons`), then the least recently used session:
+comparisons of replicas (`txraft.sessions.comparisons`), the idempotency keys, and the least recently used session:
 
     "o"  a session: 8 bytes index, 4 nonce, 8 lowest sequence, 4 max_answers
     "O"  the same, for a session that "O" has opened
@@ -41,6 +42,9 @@ from twisted.python.failure import Failure
 from txraft.errors import AnswerNotKept, Overloaded, SessionExpired, SessionShared
 from txraft.sessions.comparisons import CODE_LETTER, ComparisonTable
 from txraft.sessions.comparisons import LETTER as COMPARISONS
+from txraft.sessions.idempotency import LETTER as KEYED
+from txraft.sessions.idempotency import LETTERS as OF_KEYS
+from txraft.sessions.idempotency import KeyedCommand, KeyTable
 from txraft.sessions.results import (
     MAX_ANSWER_BYTES,
     NotKeepable,
@@ -49,7 +53,7 @@ from txraft.sessions.results import (
     encode_refusal,
     encode_short_answers,
 )
-from txraft.sessions.users import LETTER, UserChange, UserTable
+from txraft.sessions.users import LETTER, ChangeKind, UserChange, UserTable
 
 CHUNK_BYTES = 64 << 10
 """The approximate size of a chunk of the table in a snapshot."""
@@ -156,12 +160,14 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
         return _COMMAND.pack(_IN_SESSION, index, nonce, self.sequence, self.lowest) + self.command
 
 
-def decode_entry(data: bytes) -> Opening | SessionCommand | UserChange:
+def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserChange:
     """:raises ValueError: this version doesn't know such an entry. A leader with a later version appended it."""
     if len(data) >= _COMMAND_BYTES:
         kind, index, nonce, sequence, lowest = _COMMAND.unpack_from(data)
         if kind == _IN_SESSION:
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
+    if data[:1] == KEYED:
+        return KeyedCommand.decode(data)
     if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
         nonce, max_sessions, max_answers = _OPENING.unpack_from(data, 1)
         return Opening(nonce, max_sessions, max_answers, data[:1] == _OPEN_CHECKED)
@@ -228,6 +234,7 @@ class SessionTable:
     def __init__(self) -> None:
         self.users = UserTable()
         self.comparisons = ComparisonTable()
+        self.idempotency = KeyTable(self.users)
         self._sessions: OrderedDict[Key, _Session] = OrderedDict()  # least recently used first
         self._images = 0
         self._answers_bytes = 0
@@ -253,6 +260,13 @@ class SessionTable:
             _, expired = self._sessions.popitem(last=False)
             self._answers_bytes -= sum(map(len, expired.answers.values()))
         return id_of(key)
+
+    def change_user(self, change: UserChange) -> object:
+        """See `UserTable.apply`."""
+        outcome = self.users.apply(change)
+        if change.kind is ChangeKind.REMOVE and outcome is None:
+            self.idempotency.user_removed(change.name)
+        return outcome
 
     def admit(self, entry: SessionCommand) -> object:
         """
@@ -367,11 +381,15 @@ class SessionTable:
         self._images += 1
         # Two lists are several times faster than one of (key, session) tuples.
         sessions = zip([*self._sessions], [*self._sessions.values()], strict=True)
-        return _chunks(chain(self.users.records(), self.comparisons.records(), _items(sessions)))
+        return _chunks(chain(self._others(is_image=True), _items(sessions)))
 
     def chunks(self) -> Iterator[bytes]:
         """Return the same as `image`, at no extra cost. Use it up before the table changes."""
-        return _chunks(chain(self.users.records(), self.comparisons.records(), _items(self._sessions.items())))
+        return _chunks(chain(self._others(is_image=False), _items(self._sessions.items())))
+
+    def _others(self, is_image: bool) -> Iterator[bytes]:
+        """Return the records that come before the sessions."""
+        return chain(self.users.records(), self.comparisons.records(), self.idempotency.records(is_image))
 
     def add(self, chunk: bytes) -> None:
         """
@@ -397,6 +415,8 @@ class SessionTable:
                 self.users.apply(change)
             elif letter in (COMPARISONS, CODE_LETTER):
                 at = self.comparisons.read(chunk, at)
+            elif letter in OF_KEYS:
+                at = self.idempotency.read(chunk, at)
             elif letter == _ANSWERED and session is not None:
                 sequence, length = _ANSWER.unpack_from(chunk, at + 1)
                 at += 1 + _ANSWER.size + length
@@ -414,6 +434,7 @@ class SessionTable:
         """Take over the sessions and users of `other`, which must not be used after this."""
         self.users.become(other.users)
         self.comparisons.become(other.comparisons)
+        self.idempotency.become(other.idempotency)
         self._sessions, self._images = other._sessions, other._images
         self._answers_bytes = other._answers_bytes
 

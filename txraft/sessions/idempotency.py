@@ -1,0 +1,295 @@
+"""
+Idempotency keys: a command that is sent again with its key is applied only once, and gets the same answer.
+
+A client that can't keep a session, such as one of HTTP, names each command with a key of its choice. The table of
+sessions has the keys, so they are in each snapshot and backup. Before the first key, snapshots have no record of them.
+
+Only the log decides whether a command is applied. So an entry has its own limits, keys expire by the elapsed time of
+entries, and no decision depends on an answer: other code, or another Python, may word the same answer differently.
+
+**Log entries** of the kind SESSION, from `Level.V0_4` on. Numbers are big-endian:
+
+    "i"  16 bytes hash of the key, 16 hash of the arguments, 8 age in ms, 4 max_keys, 1 length of the user's name; then
+         the name, which is empty for a client that hasn't logged in, and the command
+
+If the command's result is bytes that begin with `?`, the machine has refused it and done nothing. Its key stays unused.
+
+**The table in a snapshot.** The least recently active user comes first. Each is followed by its keys:
+
+    "I"  the cluster has had a key
+    "U"  a user: 4 bytes generation, 1 length; then the name
+    "i"  a key: 16 bytes hash, 4 length; then 8 bytes expiry, 4 generation, 16 hash of the arguments, and the answer
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+from twisted.python.failure import Failure
+
+from txraft.errors import AnswerNotKept, NotAllowed, Refusal
+from txraft.sessions.results import NotKeepable, decode_answer, encode_answer, encode_refusal
+from txraft.sessions.users import DEFAULT, UserTable
+
+LETTER = b"i"
+_USED, _USER = b"I", b"U"
+LETTERS = (LETTER, _USED, _USER)
+"""How the records of this table begin in a snapshot."""
+
+PART = "idempotency keys"
+"""What the comparison of replicas calls this table."""
+
+SWEEP = 256
+"""How many expired keys of a user one entry drops at most. All servers must drop the same, so never change this."""
+
+KEY_BYTES = 200
+"""About how much memory a key takes without its answer."""
+
+_ENTRY = struct.Struct(">c16s16sQIB")
+_HEAD = struct.Struct(">QI16s")
+_ACCOUNT = struct.Struct(">cIB")
+_RECORD = struct.Struct(">c16sI")
+_TIME = struct.Struct(">Q")
+
+
+class KeyReused(Refusal):
+    """The key belongs to a command with other arguments. Nothing was done."""
+
+    def __init__(self) -> None:
+        super().__init__("this idempotency key was used for another method or other arguments; use a new key")
+
+
+class TooManyKeys(Refusal):
+    """
+    The user has no space for another key. Nothing was done.
+
+    :ivar wait_ms: how long it takes until the user's next key expires.
+    """
+
+    def __init__(self, wait_ms: int) -> None:
+        super().__init__(
+            "this user has as many idempotency keys as max_idempotency_keys or max_idempotency_bytes allows; wait "
+            "until some have expired, or raise the limit"
+        )
+        self.wait_ms = wait_ms
+
+
+def hash_of(data: bytes) -> bytes:
+    """Return the hash of a key, or of arguments, as an entry has it."""
+    return hashlib.blake2b(data, digest_size=16).digest()
+
+
+class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
+    """
+    An entry with a command and its key.
+
+    :ivar user: empty if the client hasn't logged in.
+    :ivar max_keys: the command is refused if its key is new, and the user has so many. 0 only asks for a kept answer.
+    """
+
+    user: str
+    key_hash: bytes
+    arguments_hash: bytes
+    age_ms: int
+    max_keys: int
+    command: bytes
+
+    def encode(self) -> bytes:
+        name = self.user.encode()
+        head = _ENTRY.pack(LETTER, self.key_hash, self.arguments_hash, self.age_ms, self.max_keys, len(name))
+        return head + name + self.command
+
+    @classmethod
+    def decode(cls, data: bytes) -> KeyedCommand:
+        """:raises ValueError: the entry is damaged."""
+        if len(data) < _ENTRY.size or len(data) < (stop := _ENTRY.size + data[_ENTRY.size - 1]):
+            raise ValueError("a command with an idempotency key is incomplete")
+        _, key_hash, arguments_hash, age_ms, max_keys, _ = _ENTRY.unpack_from(data)
+        return cls(data[_ENTRY.size : stop].decode(), key_hash, arguments_hash, age_ms, max_keys, data[stop:])
+
+
+class _Account:
+    """
+    The keys of one user. All are plain bytes, so the garbage collector has nothing to visit.
+
+    :ivar records: `_HEAD` and the answer, by the key's hash.
+    :ivar expiries: a heap with expiry and hash of each key. Servers may state different ages.
+    :ivar generation: how often the user was removed. A new user of the same name gets no answer of an earlier one.
+    """
+
+    __slots__ = ("expiries", "generation", "records", "size")
+
+    def __init__(self, generation: int = 0) -> None:
+        self.generation = generation
+        self.records: dict[bytes, bytes] = {}
+        self.expiries: list[bytes] = []
+        self.size = 0
+
+    def add(self, key_hash: bytes, record: bytes) -> None:
+        self.records[key_hash] = record
+        heapq.heappush(self.expiries, record[: _TIME.size] + key_hash)
+        self.size += KEY_BYTES + len(record) - _HEAD.size
+
+    def sweep(self, elapsed_ms: int) -> None:
+        """Drop up to `SWEEP` keys that are older than their age."""
+        now, expiries, left = _TIME.pack(elapsed_ms), self.expiries, SWEEP
+        while left and expiries and expiries[0] < now:
+            record = self.records.pop(heapq.heappop(expiries)[_TIME.size :])
+            self.size -= KEY_BYTES + len(record) - _HEAD.size
+            left -= 1
+
+    def wait_ms(self, elapsed_ms: int) -> int:
+        return max(0, _TIME.unpack_from(self.expiries[0])[0] + 1 - elapsed_ms) if self.expiries else 0
+
+
+class KeyTable:
+    """
+    All idempotency keys of a cluster at one index of the log. `len()` returns their number.
+
+    :ivar is_used: whether the cluster has ever had an entry with a key. Then release 0.3 can't read its log.
+    """
+
+    def __init__(self, users: UserTable) -> None:
+        self.is_used = False
+        self._users = users
+        self._accounts: OrderedDict[str, _Account] = OrderedDict()  # least recently active first
+
+    def __len__(self) -> int:
+        return sum(len(account.records) for account in self._accounts.values())
+
+    def size_of(self, user: str) -> int:
+        """Return about how many bytes a user's keys and answers take. This may differ between servers."""
+        account = self._accounts.get(user or DEFAULT)
+        return 0 if account is None else account.size
+
+    # -- log entries
+
+    def apply(self, entry: KeyedCommand, elapsed_ms: int, execute: Callable[[bytes], object]) -> object:
+        """
+        Apply an entry. Return what the client gets: a result, or a `Failure`.
+
+        :param execute: gives a new command to the state machine, and returns its result.
+        """
+        self.is_used = True
+        # The server that took the request may have had an old table of users.
+        user = self._users.get(entry.user) if entry.user else self._users.stranger
+        if user is None or not user.may_write:
+            return Failure(NotAllowed("the user was removed, or may no longer write"))
+        account = self._use(entry.user or DEFAULT, elapsed_ms)
+        record = account.records.get(entry.key_hash)
+        if record is not None:
+            return _repeat(entry, record, account.generation)
+        if len(account.records) >= entry.max_keys:
+            return Failure(TooManyKeys(account.wait_ms(elapsed_ms)))
+        result = execute(entry.command)
+        if not (isinstance(result, bytes) and result[:1] == b"?"):
+            head = _HEAD.pack(elapsed_ms + entry.age_ms, account.generation, entry.arguments_hash)
+            account.add(entry.key_hash, head + _kept(result))
+        return result
+
+    def _use(self, name: str, elapsed_ms: int) -> _Account:
+        """Return a user's account. Drop expired keys of that user, and of the one that has been quiet for longest."""
+        accounts = self._accounts
+        account = accounts.get(name)
+        if account is None:
+            account = accounts[name] = _Account()
+        account.sweep(elapsed_ms)
+        if len(accounts) > 1:
+            accounts.move_to_end(name)
+            quiet_name, quiet = next(iter(accounts.items()))
+            quiet.sweep(elapsed_ms)
+            if not quiet.records:
+                del accounts[quiet_name]
+        return account
+
+    def user_removed(self, name: str) -> None:
+        """Hide a user's answers. The keys stay: if the user is added again, no command may be applied twice."""
+        if name in self._accounts:
+            self._accounts[name].generation += 1
+
+    # -- the comparison of replicas
+
+    def digest(self, progress: Callable[[int], None]) -> bytes:
+        """Return a hash of all but the answers. An answer may have line numbers, which each deployment changes."""
+        hashed = hashlib.blake2b()
+        for name, account in self._accounts.items():
+            hashed.update(_account_record(name, account.generation))
+            for key_hash, record in account.records.items():
+                progress(1)
+                hashed.update(key_hash + record[: _HEAD.size])
+        return hashed.digest()
+
+    # -- snapshots
+
+    def records(self, is_image: bool) -> Iterator[bytes]:
+        """Return the records of a snapshot. With `is_image`, later changes don't show, which costs a copy of dicts."""
+        accounts = [
+            (name, account.generation, account.records.copy() if is_image else account.records)
+            for name, account in self._accounts.items()
+        ]
+        return _records(accounts) if self.is_used else iter(())
+
+    def read(self, chunk: bytes, at: int) -> int:
+        """
+        Add the record that begins at `at`, and return where it ends.
+
+        :raises ValueError: it is damaged. `struct.error` means the same.
+        """
+        self.is_used, letter = True, chunk[at : at + 1]
+        if letter == _USED:
+            return at + 1
+        layout = _ACCOUNT if letter == _USER else _RECORD
+        _, field, length = layout.unpack_from(chunk, at)
+        stop: int = at + layout.size + length
+        content = chunk[at + layout.size : stop]
+        if len(content) < length:
+            raise ValueError(f"the idempotency keys are incomplete: a record lacks {length - len(content)} bytes")
+        if letter == _USER:
+            self._accounts[content.decode()] = _Account(field)
+            return stop
+        account = next(reversed(self._accounts.values()), None)
+        if account is None or length <= _HEAD.size or field in account.records:
+            raise ValueError("an idempotency key is damaged")
+        account.add(field, content)
+        return stop
+
+    def become(self, other: KeyTable) -> None:
+        """Take over the keys of `other`, which must not be used after this."""
+        self._accounts, self.is_used = other._accounts, other.is_used
+
+
+def _kept(result: object) -> bytes:
+    try:
+        return encode_answer(result)
+    except NotKeepable as error:
+        return encode_refusal(error)
+
+
+def _repeat(entry: KeyedCommand, record: bytes, present_generation: int) -> object:
+    """Return what the client gets for a key that exists."""
+    _, generation, arguments_hash = _HEAD.unpack_from(record)
+    if arguments_hash != entry.arguments_hash:
+        return Failure(KeyReused())
+    if generation != present_generation:
+        return Failure(AnswerNotKept("the command was executed, but its user has been removed since"))
+    answer = decode_answer(record[_HEAD.size :])
+    if isinstance(answer, NotKeepable):
+        return Failure(AnswerNotKept(f"the command was executed, but {answer}"))
+    return answer
+
+
+def _account_record(name: str, generation: int) -> bytes:
+    return _ACCOUNT.pack(_USER, generation, len(name.encode())) + name.encode()
+
+
+def _records(accounts: Iterable[tuple[str, int, dict[bytes, bytes]]]) -> Iterator[bytes]:
+    yield _USED
+    for name, generation, records in accounts:
+        yield _account_record(name, generation)
+        for key_hash, record in records.items():
+            yield _RECORD.pack(LETTER, key_hash, len(record)) + record
