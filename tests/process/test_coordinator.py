@@ -153,9 +153,9 @@ def test_a_signal_reaches_the_command_and_nothing_of_it_outlives_the_lock(server
 
         wait_until(lambda: waiting() == [1], "the second raftctl waits")
         waiter.send_signal(signal.SIGINT)
-        assert (waiter.wait(DEADLINE_S), waiting()) == (130, [0])
+        assert (waiter.wait(DEADLINE_S), waiting()) == (-signal.SIGINT, [0])
         raftctl.terminate()
-        assert (raftctl.wait(DEADLINE_S), is_gone(child), waiting()) == (143, True, [])
+        assert (raftctl.wait(DEADLINE_S), is_gone(child), waiting()) == (-signal.SIGTERM, True, [])
     assert not (tmp_path / "ran").exists()
 
 

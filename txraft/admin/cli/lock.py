@@ -14,8 +14,8 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence, Set
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
@@ -23,7 +23,7 @@ from twisted.internet.threads import deferToThread
 
 from txraft.admin.cli import connection
 from txraft.admin.cli.screen import Screen
-from txraft.admin.cli.watchdog import Outcome, Watchdog, now
+from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
 from txraft.admin.client import PAUSE_S, TIMED_OUT, AdminClient, Answer
 from txraft.admin.problems import NoAnswer
 from txraft.config.sources import TOKEN_VARIABLE
@@ -38,8 +38,6 @@ RENEW, TERM, KILL = 1 / 6, 0.7, 0.9
 ATTEMPT_S = 3.0
 """The longest time for one server's answer, and for one wait in the line. A place in the line lasts 10 s."""
 
-PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-
 _SILENT = "raftctl was paused, or no server answered"
 _UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d)"
@@ -53,7 +51,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "lock. The servers need state_machine=coordinator, or a machine with a Locks part."
     )
     parser.epilog = (
-        f"Exit status: that of the command; 0 if --once-per has skipped it; {BUSY} the lock was not free in time; "
+        f"If a signal ends the command, it ends raftctl, too. Exit status: that of the command; 0 if --once-per "
+        f"has skipped it; {BUSY} the lock was not free in time; "
         f"{LOST} the lock was lost, and the command was ended; {FAILED} the cluster is unreachable or refuses; "
         f"{NOT_EXECUTABLE} the command can't be run; {NOT_FOUND} it wasn't found; 2 wrong command line."
     )
@@ -138,21 +137,26 @@ def run(options: argparse.Namespace) -> int:
     if shutil.which(program) is None:
         exists = "/" in program and os.path.exists(program)
         return _not_started(screen, program, errno.EACCES if exists else errno.ENOENT)
-    # Each later thread inherits this, and so does the watchdog. A signal that `nohup` ignores stays ignored.
-    numbers = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
-    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    ignored = {number for number in PASSED_ON if signal.getsignal(number) == signal.SIG_IGN}
+    # Each later thread inherits this, and so does the watchdog.
+    inherited = _Signals(ignored, signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON))
     statuses: list[int] = []
 
     async def work(client: AdminClient, screen: Screen) -> int:
         from twisted.internet import reactor
 
-        locked = _LockedRun(options, client, screen, reactor)
-        threading.Thread(target=_receive_signals, args=(numbers, reactor, locked.on_signal), daemon=True).start()
+        locked = _LockedRun(options, client, screen, reactor, inherited)
+        threading.Thread(target=_receive_signals, args=(reactor, locked.on_signal), daemon=True).start()
         statuses.append(await locked.run())
         return 0
 
     is_misconfigured = connection.run(options, work, screen) == 2
-    return statuses[0] if statuses else 2 if is_misconfigured else FAILED
+    status = statuses[0] if statuses else 2 if is_misconfigured else FAILED
+    if status < 0:
+        # A shell ends its script after Ctrl-C only if the command has died of the signal.
+        raise_signal(-status)
+    # The first process of a container survives that.
+    return status if status >= 0 else 128 - status
 
 
 def _not_started(screen: Screen, program: str, number: int) -> int:
@@ -165,21 +169,25 @@ def _not_started(screen: Screen, program: str, number: int) -> int:
     return NOT_EXECUTABLE
 
 
-def _receive_signals(numbers: list[signal.Signals], reactor: Any, handle: Callable[[int, bool], None]) -> None:
-    """Call `handle` in the reactor with each signal, and whether it comes from a key such as Ctrl-C."""
+def _receive_signals(reactor: Any, handle: Callable[[int], None]) -> None:
     while True:
-        if hasattr(signal, "sigwaitinfo"):
-            info = signal.sigwaitinfo(numbers)
-            # A positive code means that the kernel has sent it.
-            reactor.callFromThread(handle, info.si_signo, info.si_code > 0 and info.si_signo != signal.SIGHUP)
-        else:
-            reactor.callFromThread(handle, signal.sigwait(numbers), False)
+        reactor.callFromThread(handle, signal.sigwait(PASSED_ON))
+
+
+class _Signals(NamedTuple):
+    """The signals that were ignored and blocked when raftctl began, as by `nohup`. The command inherits that."""
+
+    ignored: Set[int]
+    blocked: Set[int]
 
 
 class _LockedRun:
     """One run of the command, from the wait for the lock to its release."""
 
-    def __init__(self, options: argparse.Namespace, client: AdminClient, screen: Screen, reactor: Any) -> None:
+    def __init__(
+        self, options: argparse.Namespace, client: AdminClient, screen: Screen, reactor: Any, inherited: _Signals
+    ) -> None:
+        self._inherited = inherited
         self._options = options
         self._client = client
         self._screen = screen
@@ -193,13 +201,13 @@ class _LockedRun:
         self._why_lost = _SILENT
 
     async def run(self) -> int:
-        """Return the exit status."""
+        """Return the exit status, or minus the signal to die of."""
         self._taking = Deferred.fromCoroutine(self._take())
         try:
             taken = await self._taking
         except CancelledError:
             await self._release()
-            return 128 + self._signal
+            return -self._signal
         if isinstance(taken, int):
             return taken
         outcome = await self._run_command(*taken)
@@ -216,13 +224,17 @@ class _LockedRun:
             return _not_started(self._screen, self._options.command[0], outcome.errno)
         return outcome.status
 
-    def on_signal(self, number: int, is_from_key: bool) -> None:
-        """Stop waiting for the lock, or pass the signal on. The terminal sends its signals to the command, too."""
-        if self._watchdog is None:
+    def on_signal(self, number: int) -> None:
+        """Pass a signal on. Before the command begins, do what it would do to any program."""
+        if self._watchdog is not None:
+            self._watchdog.pass_on(number)
+        elif number in self._inherited.ignored | self._inherited.blocked:
+            return
+        elif number == signal.SIGTSTP:
+            raise_signal(number)
+        elif number in ENDING:
             self._signal = number
             self._taking.cancel()
-        elif not is_from_key:
-            self._watchdog.pass_on(number)
 
     async def _take(self) -> int | tuple[int, float]:
         """Return the lock's token and when it was requested, or an exit status."""
@@ -267,7 +279,11 @@ class _LockedRun:
 
     async def _run_command(self, token: int, asked_at: float) -> Outcome:
         variables = {TOKEN_VARIABLE: str(token)}
-        watchdog = self._watchdog = Watchdog(self._options.command, variables, *self._deadlines(asked_at))
+        # The reactor has set a handler for SIGTERM.
+        for number in self._inherited.ignored:
+            signal.signal(number, signal.SIG_IGN)
+        command, blocked = self._options.command, self._inherited.blocked
+        watchdog = self._watchdog = Watchdog(command, variables, blocked, *self._deadlines(asked_at))
         renewing = Deferred.fromCoroutine(self._renew(watchdog, token, asked_at))
         renewing.addErrback(lambda failure: failure.trap(CancelledError))
         try:

@@ -5,7 +5,7 @@ raftctl sends a line after each renewal of the lock: `until TERM_AT KILL_AT`, wi
 `signal NUMBER`. The watchdog answers once, when the command and all its descendants have ended. See `Outcome`.
 
 The command stays in the process group of raftctl, so a terminal treats it like any other command. The watchdog leaves
-that group, so that a signal to the group can't stop it.
+that group, so that a signal to the group can't stop it. `_Relay` sees to it that the command gets each signal once.
 
 This file runs as a script, and imports nothing of txraft: it starts quickly, and isn't named raftctl for `killall`.
 """
@@ -16,13 +16,15 @@ import contextlib
 import ctypes
 import json
 import os
+import resource
 import select
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from math import inf
 from typing import NamedTuple
 
 import psutil
@@ -32,7 +34,27 @@ POLL_S = 0.05
 LINGER_S = 1.0
 """How long descendants may outlive the command. A `tee` in the background is still writing its last lines."""
 
+ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+PASSED_ON = (*ENDING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH)
+
+SETTLE_S = 0.05
+"""How long a sender may take that signals several processes one by one, as systemd does."""
+
+SAME_S = 0.5
+"""Within this time, two processes that get a signal of the same number have got the same one."""
+
+WITNESS_S = 1.0
+"""How long the witness may take to answer. After that, a signal is passed on: twice is better than never."""
+
+_WITNESS = 'for n; do trap "echo $n; got=1" $n; done; while got=; read line && echo 0 || [ "$got" ]; do :; done'
+"""
+Prints the number of each signal that it gets, and 0 for each line that it reads.
+
+It is a shell script, so that `pkill python` and `pkill -f txraft` don't find it.
+"""
+
 _PR_SET_PDEATHSIG = 1
+_PR_SET_DUMPABLE = 4
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -40,7 +62,8 @@ class Outcome(NamedTuple):
     """
     How a command has ended.
 
-    :ivar status: its exit status as a shell reports it. None if the watchdog has ended it, or hasn't started it.
+    :ivar status: its exit status, or minus the signal that has ended it. None if the watchdog has ended it, or
+        hasn't started it.
     :ivar left_behind: how many of its descendants outlived it, and were ended.
     :ivar errno: why it couldn't be started, or 0.
     """
@@ -55,15 +78,41 @@ def now() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Watchdog:
-    """The side of raftctl: starts a command under a watchdog. Signals that the caller blocks can't end the watchdog."""
+def raise_signal(number: int) -> None:
+    """Let a signal do to this process what it does by default, but without a core dump. Return if that is possible."""
+    if number != signal.SIGTSTP:
+        # The command's core dump is the interesting one, and ours could replace it.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        _prctl(_PR_SET_DUMPABLE, 0)
+    # SIGKILL has no other action.
+    with contextlib.suppress(OSError):
+        signal.signal(number, signal.SIG_DFL)
+    mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    signal.raise_signal(number)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def __init__(self, command: Sequence[str], variables: dict[str, str], term_at: float, kill_at: float) -> None:
+
+class Watchdog:
+    """
+    The side of raftctl: starts a command under a watchdog. The caller must block `PASSED_ON`.
+
+    :param blocked: the signals that are blocked when the command begins.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        variables: dict[str, str],
+        blocked: Collection[int],
+        term_at: float,
+        kill_at: float,
+    ) -> None:
         _adopt_orphans()
         self._socket, other = socket.socketpair()
         with other:
             other.set_inheritable(True)
-            arguments = [sys.executable, "-P", __file__, *map(str, (other.fileno(), term_at, kill_at)), *command]
+            settings = json.dumps([other.fileno(), [*blocked], term_at, kill_at])
+            arguments = [sys.executable, "-P", __file__, settings, *command]
             # The command gets all files that raftctl has got, as in `3> file`.
             self._process = subprocess.Popen(arguments, env=_environment() | variables, close_fds=False)
         self._socket.setblocking(False)
@@ -73,7 +122,7 @@ class Watchdog:
         self._send(f"until {term_at} {kill_at}")
 
     def pass_on(self, number: int) -> None:
-        """Send a signal to the command."""
+        """Send a signal that raftctl has got to the command, unless that has got it, too."""
         self._send(f"signal {number}")
 
     def _send(self, line: str) -> None:
@@ -92,6 +141,180 @@ class Watchdog:
             return Outcome(128 + signal.SIGKILL)
 
 
+class _Witness:
+    """A process in raftctl's group. A signal doesn't say whether it went to a whole group, but the witness shows it."""
+
+    def __init__(self) -> None:
+        self._socket, other = socket.socketpair()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._unread = b""
+        self._asked_at = -inf
+        self._answers_due = 0
+        self._numbers: list[int] = []
+        line = ["/bin/sh", "-c", _WITNESS, "witness", *(f"{each:d}" for each in PASSED_ON)]
+        with other, contextlib.suppress(OSError):
+            files = other.fileno(), other.fileno(), subprocess.DEVNULL
+            self._process = subprocess.Popen(line, -1, None, *files, env={}, preexec_fn=_prepare_witness)
+        self._socket.setblocking(False)
+
+    def catch_up(self, limit_s: float) -> None:
+        """Wait until the witness is ready, and discard the signals that it has got so far."""
+        self.ask()
+        while self._answers_due and select.select([self._socket], [], [], max(0, limit_s))[0]:
+            self._read()
+        self._numbers.clear()
+
+    def ask(self) -> None:
+        """Make the witness report all signals that it has got until now."""
+        with contextlib.suppress(OSError):
+            self._socket.send(b"\n")
+            self._answers_due, self._asked_at = self._answers_due + 1, now()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the answer to `ask` is still expected."""
+        return self._answers_due > 0 and now() < self._asked_at + WITNESS_S
+
+    def signals(self) -> list[int]:
+        """Return the signals that were reported since the last call."""
+        self._read()
+        numbers, self._numbers = self._numbers, []
+        return numbers
+
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(1 << 16)
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        self._numbers += filter(None, map(int, lines))
+        self._answers_due = max(0, self._answers_due - lines.count(b"0")) if data else 0
+
+    def end(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        self._socket.close()
+
+
+class _Relay:
+    """
+    Gives the command each signal once, and the terminal, as if it had raftctl's place. No method blocks.
+
+    | a signal goes to | the command is in raftctl's group | it has made its own group, as `timeout` does |
+    |---|---|---|
+    | raftctl | sent to the command | sent to the command |
+    | raftctl's group | nothing to do | sent to the command's group |
+    | each process, also the watchdog | nothing to do | nothing to do |
+
+    Making it moves the watchdog out of raftctl's group.
+    """
+
+    def __init__(self, pid: int, witness: _Witness) -> None:
+        self._pid = pid
+        self._witness = witness
+        self._raftctl, self._home = os.getppid(), os.getpgrp()
+        self._terminal = _terminal_of_job()
+        # The system stops a group of the command's only if a parent in the same session could continue it.
+        os.setsid() if self._terminal is None else os.setpgid(0, 0)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
+        _take_own_signals()
+        # When the witness and the watchdog last got each signal.
+        self._at_group: dict[int, float] = {}
+        self._at_watchdog: dict[int, float] = {}
+        # What raftctl and the witness have got, and when: the signal, whether the witness has reported it, the time.
+        self._news: list[tuple[int, bool, float]] = []
+        self._asked_at = -inf
+        self._is_stopped = False
+        self._lent_to = 0
+
+    def raftctl_got(self, number: int) -> None:
+        self._news.append((number, False, now()))
+
+    def step(self) -> None:
+        """Send the signals whose receivers are known by now. Call this often."""
+        for number in self._witness.signals():
+            self._at_group[number] = now()
+            self._news.append((number, True, now()))
+        self._at_watchdog |= dict.fromkeys(_take_own_signals(), now())
+        while self._news and not self._witness.is_awaited and self._news[0][2] + SETTLE_S <= self._asked_at:
+            self._deliver(*self._news.pop(0))
+        if self._news and not self._witness.is_awaited and self._news[0][2] + SETTLE_S <= now():
+            self._asked_at = now()
+            self._witness.ask()
+        self._lend_terminal()
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._news)
+
+    def _deliver(self, number: int, is_for_group: bool, time: float) -> None:
+        # The command may have ended, or may run under `sudo`.
+        with contextlib.suppress(OSError):
+            if not is_for_group:
+                if self._at_group.get(number, -inf) < time - SAME_S:
+                    os.kill(self._pid, number)
+            elif (group := os.getpgid(self._pid)) != self._home and self._at_watchdog.get(number, -inf) < time - SAME_S:
+                os.killpg(group, number)
+
+    def set_stopped(self, is_stopped: bool) -> None:
+        """Stop and continue raftctl with the command, since the shell sees only raftctl."""
+        if self._terminal is None or not (is_stopped or self._is_stopped) or os.getppid() != self._raftctl:
+            return
+        self._is_stopped = is_stopped
+        with contextlib.suppress(OSError):
+            if is_stopped and self._lent_to == os.tcgetpgrp(self._terminal):
+                # The rest of a pipeline has missed Ctrl-Z.
+                self._at_watchdog[signal.SIGTSTP] = now()
+                os.killpg(self._home, signal.SIGTSTP)
+        os.kill(self._raftctl, signal.SIGSTOP if is_stopped else signal.SIGCONT)
+
+    def _lend_terminal(self) -> None:
+        """
+        Let the command's own group use the terminal, when the system has stopped it for trying.
+
+        Alone, the command would lead the job's group, so it would have stayed in the foreground. Lending the terminal
+        earlier would take it from a pager at the end of a pipeline.
+        """
+        if self._terminal is None or self._home != self._raftctl or self._is_stopped or self._news:
+            return
+        with contextlib.suppress(OSError, psutil.Error):
+            group = os.getpgid(self._pid)
+            if group != self._home == os.tcgetpgrp(self._terminal) and _has_stopped_child(self._pid):
+                os.tcsetpgrp(self._terminal, group)
+                self._lent_to = group
+                os.killpg(group, signal.SIGCONT)
+
+    def end(self) -> None:
+        """Take the terminal back, and let raftctl go on."""
+        with contextlib.suppress(OSError):
+            if self._terminal is not None and self._lent_to == os.tcgetpgrp(self._terminal):
+                os.tcsetpgrp(self._terminal, self._home)
+        self.set_stopped(False)
+
+
+def _terminal_of_job() -> int | None:
+    """Return the terminal if a shell with job control may have started raftctl. Only that could continue it."""
+    try:
+        return None if os.getpgrp() == os.getsid(0) else os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK)
+    except OSError:
+        return None
+
+
+def _has_stopped_child(pid: int) -> bool:
+    children = psutil.Process(pid).children(recursive=True)
+    # A command that is stopped itself, as by Ctrl-Z, doesn't wait for the terminal.
+    return psutil.Process(pid).status() != psutil.STATUS_STOPPED and any(
+        each.status() == psutil.STATUS_STOPPED for each in children
+    )
+
+
+def _take_own_signals() -> list[int]:
+    return [signal.sigwait([number]) for number in signal.sigpending() & {*PASSED_ON}]
+
+
 class _Watch:
     """The side of the watchdog."""
 
@@ -103,36 +326,50 @@ class _Watch:
         self._unread = b""
         self._pid = 0
         self._status: int | None = None
+        self._relay: _Relay
 
-    def run(self, command: Sequence[str]) -> Outcome:
+    def run(self, command: Sequence[str], blocked: Collection[int]) -> Outcome:
         """Run the command until it ends, or its time is over. Then end all descendants."""
         if now() >= self._term_at:
             return Outcome(None)
         _adopt_orphans()
+        witness = _Witness()
+
+        def prepare() -> None:
+            # Only from now on, a signal to the group reaches the command by itself.
+            witness.catch_up(min(WITNESS_S, self._term_at - now()))
+            _prepare_command(blocked)
+
         try:
-            process = subprocess.Popen(command, env=_environment(), close_fds=False, preexec_fn=_prepare_command)
+            process = subprocess.Popen(command, env=_environment(), close_fds=False, preexec_fn=prepare)
         except OSError as error:
+            witness.end()
             return Outcome(None, errno=error.errno or 0)
-        os.setsid()
-        self._pid = process.pid
-        while _has_children(self._note_end) and self._status is None and now() < self._term_at:
+        self._pid, self._relay = process.pid, _Relay(process.pid, witness)
+        while _has_children(self._note_change) and self._status is None and now() < self._term_at:
             self._listen()
+            self._relay.step()
+        witness.end()
         status, linger_until = self._status, now() + LINGER_S
         while _has_children() and now() < min(linger_until, self._term_at):
             self._listen()
         count = _end_descendants(min(now() + self._grace_s, self._kill_at))
         # Otherwise `Popen` would warn that nobody has waited.
         process.wait()
+        self._relay.end()
         return Outcome(status, 0 if status is None else count)
 
-    def _note_end(self, pid: int, status: int) -> None:
-        if pid == self._pid and self._status is None:
-            code = os.waitstatus_to_exitcode(status)
-            self._status = code if code >= 0 else 128 - code
+    def _note_change(self, pid: int, status: int) -> None:
+        if pid != self._pid or self._status is not None:
+            return
+        if os.WIFSTOPPED(status) or os.WIFCONTINUED(status):
+            self._relay.set_stopped(os.WIFSTOPPED(status))
+        else:
+            self._status = os.waitstatus_to_exitcode(status)
 
     def _listen(self) -> None:
         """Wait a moment for lines from raftctl, and obey them."""
-        if not select.select([self._raftctl], [], [], POLL_S)[0]:
+        if not select.select([self._raftctl], [], [], POLL_S / 5 if self._relay.is_busy else POLL_S)[0]:
             return
         data = self._raftctl.recv(1 << 16)
         if not data:
@@ -143,8 +380,7 @@ class _Watch:
             if word == b"until":
                 self._term_at, self._kill_at = map(float, values)
             elif self._status is None:
-                with contextlib.suppress(PermissionError):
-                    os.kill(self._pid, int(values[0]))
+                self._relay.raftctl_got(int(values[0]))
 
 
 def _environment() -> dict[str, str]:
@@ -174,11 +410,11 @@ def _end_descendants(kill_at: float) -> int:
     return count
 
 
-def _has_children(on_end: Callable[[int, int], None] = lambda pid, status: None) -> bool:
-    """Collect the children that have ended, and return whether others are left."""
+def _has_children(on_change: Callable[[int, int], None] = lambda pid, status: None) -> bool:
+    """Collect the children that have ended, and return whether others are left. `on_change` also learns of stops."""
     try:
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            on_end(*ended)
+        while (changed := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
+            on_change(*changed)
     except ChildProcessError:
         return False
     return True
@@ -208,8 +444,18 @@ def _adopt_orphans() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def _prepare_command() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+def _prepare_witness() -> None:
+    # A shell can't trap what was ignored at its start.
+    for number in PASSED_ON:
+        signal.signal(number, signal.SIG_DFL)
+    _take_own_signals()
+    _prepare_command(())
+
+
+def _prepare_command(blocked: Collection[int]) -> None:
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     # In case raftctl and the watchdog are killed together.
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -219,10 +465,11 @@ def _prctl(option: int, value: int) -> None:
         ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value))
 
 
-def _main(descriptor: str, term_at: str, kill_at: str, *command: str) -> None:
-    with socket.socket(fileno=int(descriptor)) as raftctl:
+def _main(settings: str, *command: str) -> None:
+    descriptor, blocked, term_at, kill_at = json.loads(settings)
+    with socket.socket(fileno=descriptor) as raftctl:
         raftctl.set_inheritable(False)
-        outcome = _Watch(raftctl, float(term_at), float(kill_at)).run(command)
+        outcome = _Watch(raftctl, term_at, kill_at).run(command, blocked)
         with contextlib.suppress(OSError):
             raftctl.sendall(json.dumps(outcome).encode())
 
