@@ -128,7 +128,7 @@ def test_wrong_arguments_are_refused(args: tuple[Any, ...], why: str) -> None:
         (Shop.many, "Shop.many: *things: 'int' can't be sent; use a parameter that is a list or a dict"),
         (
             Shop.odd,
-            "Shop.odd: values of the type complex can't be encoded; use str, list, dict, a dataclass or the like",
+            "Shop.odd: values of the type complex can't be encoded; use tuple[float, float]",
         ),
     ],
 )

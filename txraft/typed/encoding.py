@@ -27,6 +27,8 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import inspect
 
+from txraft.typed.substitutes import substitute_for
+
 JSON = b"\xc1"
 LONG = JSON + b"\xc1"
 """How a value with integers of more than 64 bits begins if it isn't JSON."""
@@ -62,10 +64,7 @@ class Codec:
             cls: Any = getattr(part, "cls", object)
             # msgspec leaves out attributes of attrs classes that begin with `_`.
             if isinstance(part, inspect.CustomType) or hasattr(cls, "__attrs_attrs__"):
-                name = cls.__qualname__
-                raise TypeError(
-                    f"values of the type {name} can't be encoded; use str, list, dict, a dataclass or the like"
-                )
+                raise TypeError(f"values of the type {cls.__qualname__} can't be encoded; {substitute_for(cls)}")
         self.may_nest = any(isinstance(part, inspect.AnyType) or _contains_itself(part) for part in parts)
         self._has_sets = any(
             isinstance(part, inspect.SetType | inspect.FrozenSetType | inspect.AnyType) for part in parts
@@ -301,11 +300,11 @@ def change_in(whole: object, decoded: object) -> str:
                     f"a datetime in the time zone {zone}, which would be in UTC after a restart; assign it in UTC, "
                     "such as `time.astimezone(datetime.UTC)`"
                 )
-        before, after = _inner(before), _inner(after)
+        before, after = inner_values(before), inner_values(after)
     return ""
 
 
-def _inner(values: list[Any]) -> list[Any]:
+def inner_values(values: list[Any]) -> list[Any]:
     """Return the parts of these values, in an order that depends only on the types."""
     inner: list[Any] = []
     kind: Any
@@ -336,7 +335,29 @@ def _fields_of(kind: type) -> Sequence[str]:
 
 def parts_of(kind: Any) -> list[inspect.Type]:
     """Return a type, and all types that it consists of."""
-    return list(_parts(inspect.type_info(kind), set()))
+    try:
+        return list(_parts(inspect.type_info(kind), set()))
+    except TypeError as error:
+        if "more than one dataclass" in str(error):
+            raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
+        raise
+
+
+def why_unencodable(value: object) -> str:
+    """Return which part of a value can't be encoded, and what to use instead. Empty if there is no such part."""
+    level = [value]
+    for _ in range(MAX_DEPTH):
+        inner: list[Any] = []
+        for each in level:
+            if parts := [*each] if isinstance(each, set | frozenset) else inner_values([each]):
+                inner += parts
+                continue
+            try:
+                _sort_key(each)
+            except TypeError:
+                return f"a value of the type {type(each).__name__} can't be encoded; {substitute_for(type(each))}"
+        level = inner
+    return ""
 
 
 def _contains_itself(part: inspect.Type) -> bool:

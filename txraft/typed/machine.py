@@ -16,7 +16,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
-from txraft.typed.encoding import Codec, parts_of
+from txraft.typed.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.generics import Arguments, arguments_of, class_of, substitute
 from txraft.typed.transactions import Undo
 
@@ -481,7 +481,10 @@ def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], objec
         raise TypeError("a method has the same name; rename one of them")
     codec = Codec(kind)
     if hasattr(machine, name):
-        data = codec.encode_exactly(getattr(machine, name))
+        try:
+            data = codec.encode_exactly(getattr(machine, name))
+        except TypeError as error:
+            raise TypeError(why_unencodable(getattr(machine, name)) or error) from None
         codec.decode_exactly(data)
         return functools.partial(codec.decode_exactly, data)
     for empty in map(msgspec.msgpack.encode, EMPTY):

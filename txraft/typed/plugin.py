@@ -22,6 +22,7 @@ from txraft.typed.parts import layout_of
 from txraft.typed.port import listen
 from txraft.typed.records import classes_in
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.surprises import surprises
 from txraft.typed.versions import methods_of, types_of
 
 
@@ -59,7 +60,8 @@ class TypedPlugin(Plugin):
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the class."""
         try:
-            return [*doubts(self.machine, classes_in(types_of(self.machine))), *changed_results(self.machine)]
+            found = doubts(self.machine, classes_in(types_of(self.machine)))
+            return [*found, *changed_results(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.
             return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]

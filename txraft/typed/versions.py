@@ -22,7 +22,7 @@ from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls import Parameter, is_command, signature_of, tags_of
 from txraft.typed.digest import outline_of
-from txraft.typed.encoding import Codec, parts_of
+from txraft.typed.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.machine import Machine
 from txraft.typed.parts import Part, full_name, layout_of
 from txraft.typed.parts import methods_of as methods_of
@@ -148,7 +148,11 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
                 values = {field.name: field.default for field in part.fields if field.default is not msgspec.NODEFAULT}
             case _:
                 continue
-        constants |= {f"{part.cls.__name__}.{name}": _any.encode(value) for name, value in values.items()}
+        for name, value in values.items():
+            try:
+                constants[f"{part.cls.__name__}.{name}"] = _any.encode(value)
+            except TypeError as error:
+                raise TypeError(f"{part.cls.__name__}.{name}: {why_unencodable(value) or error}") from None
     return constants
 
 

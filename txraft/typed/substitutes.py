@@ -1,0 +1,67 @@
+"""What to use instead of a type that can't be state. Classes of other packages are known by name, and not imported."""
+
+from __future__ import annotations
+
+_DATACLASS = "use a dataclass with the same fields"
+_MODEL = (
+    "use a dataclass with the same fields instead of a pydantic model. FastAPI takes and returns dataclasses, too; "
+    "to convert a model, write `Record(**model.model_dump())`"
+)
+_ROW = f"{_DATACLASS} instead of a model of an ORM"
+_TEXT = "use str, and convert it where you need the object"
+_FIELD = "write the value itself, such as `= []`; each machine gets a copy of it"
+
+_SUBSTITUTES = {
+    "pydantic.BaseModel": _MODEL,
+    "pydantic.FieldInfo": "write the value itself, and put limits into the type: `Annotated[int, msgspec.Meta(gt=0)]`",
+    "django.Model": _ROW,
+    "sqlalchemy.DeclarativeBase": _ROW,
+    "peewee.Model": _ROW,
+    "dataclasses.Field": _FIELD,
+    "msgspec.Field": _FIELD,
+    "attr._CountingAttr": _FIELD,
+    "collections.defaultdict": "use dict, with `get` or `setdefault`",
+    "collections.Counter": "use dict, and count with `counts[key] = counts.get(key, 0) + 1`",
+    "collections.OrderedDict": "use dict, which keeps its order",
+    "collections.deque": "use list, or txraft.parts.Jobs for a queue of work",
+    "queue.Queue": "use list, or txraft.parts.Jobs for a queue of work",
+    "asyncio.Queue": "use list, or txraft.parts.Jobs for a queue of work",
+    "collections.Callable": "store a name, and look up the function in a constant dict",
+    "builtins.function": "store a name, and look up the function in a constant dict",
+    "builtins.type": "store a name, and look up the class in a constant dict",
+    "collections.Iterable": "use list, dict or set",
+    "array.array": "use list or bytes",
+    "numpy.ndarray": "use list, with `array.tolist()`",
+    "numpy.generic": "use int or float",
+    "pandas.NDFrame": "use a list of dataclasses",
+    "builtins.complex": "use tuple[float, float]",
+    "fractions.Fraction": "use Decimal, or tuple[int, int]",
+    "random.Random": "use self.random, which is the same on every server",
+    "datetime.tzinfo": "use str, such as 'Europe/Berlin'",
+    "pathlib.PurePath": _TEXT,
+    "ipaddress._IPAddressBase": _TEXT,
+    "re.Pattern": _TEXT,
+    "types.SimpleNamespace": _DATACLASS,
+}
+"""By the package and the name of a class, or of one of its base classes."""
+
+
+def package_of(kind: type) -> str:
+    """Return `pydantic` for a class in `pydantic.main`."""
+    return str(kind.__module__).partition(".")[0]
+
+
+def substitute_for(kind: type) -> str:
+    """Return advice for a class whose objects can't be encoded, such as "use dict, which keeps its order"."""
+    if hasattr(kind, "__attrs_attrs__"):
+        return f"{_DATACLASS} instead of a class of attrs"
+    for base in getattr(kind, "__mro__", ()):
+        if advice := _SUBSTITUTES.get(f"{package_of(base)}.{base.__name__}"):
+            return advice
+        if base in (str, int, float, bytes, list, dict, set, tuple) and base is not kind:
+            return f"use {base.__name__} itself instead of a subclass"
+    if package_of(kind) in ("pydantic", "pydantic_core"):
+        return "use a plain type, such as str, and let pydantic check the value before the call"
+    if kind is object:
+        return "name the type, or use Any for plain data"
+    return "use str, list, dict, a dataclass or the like. For a class of your own, add @dataclass"
