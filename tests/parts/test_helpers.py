@@ -109,7 +109,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 def shop(server: Server) -> Iterator[Shop]:
     with connect(Shop, server.address) as shop:
         yield shop
-        ours = ("txraft lock", "txraft worker")
+        ours = ("txraft lock", "txraft worker", "txraft leases")
         wait_until(lambda: not any(each.name.startswith(ours) for each in threading.enumerate()), "threads end")
 
 
@@ -279,16 +279,6 @@ def test_the_lease_of_a_job_counts_from_the_request(shop: Shop, name: str, monke
     assert seen == (slow.DELAY_S, [True, False])
 
 
-def test_a_renewed_lease_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
-    token = shop.locks.acquire(name, "claim")
-    slow = SlowAnswers(monkeypatch, Locks.renew)
-    lease, slow.now = leases.Lease(slow.LEASE, asked=0), 30
-    lease.renew(Remote.of(shop.locks), None, shop.locks.renew, name, token, slow.LEASE)
-    shop.locks.release(name, "claim")
-    assert slow.now == 30 + slow.DELAY_S
-    assert slow.held_at(lambda: lease.until(leases.TRUSTED) > 0, 30 + 89, 30 + 91) == [True, False]
-
-
 def test_a_holder_is_called_back_while_the_cluster_is_down(server: Server, shop: Shop, name: str) -> None:
     lost = threading.Event()
     hold = shop.locks.hold(name, lease=SHORT, on_lost=lost.set)
@@ -297,23 +287,57 @@ def test_a_holder_is_called_back_while_the_cluster_is_down(server: Server, shop:
 
 
 @pytest.mark.parametrize("hangs", [True, False])
-def test_a_holder_is_called_back_if_its_renewal_hangs_or_raises(
+def test_a_holder_is_called_back_if_the_look_up_of_the_server_hangs_or_fails(
     shop: Shop, name: str, monkeypatch, hangs: bool
 ) -> None:
-    def broken(*_: object) -> None:
+    def broken(*_: object, **__: object) -> None:
         if hangs:
             is_over.wait()
         raise OSError("too many open files")
 
     lost, is_over = threading.Event(), threading.Event()
-    why = "in time$" if hangs else r"in time \(too many open files"
+    why = r"wasn't renewed in time" + ("" if hangs else r" \(.*too many open files")
     try:
         hold = shop.locks.hold(name, lease=SHORT, on_lost=lost.set)
         with pytest.raises(LockLost, match=why), hold, monkeypatch.context() as patch:
-            patch.setattr(leases, "with_twin", broken)
+            patch.setattr("socket.getaddrinfo", broken)
             assert lost.wait(DEADLINE_S)
     finally:
         is_over.set()
+
+
+def test_one_thread_renews_many_locks_while_a_callback_hangs(server: Server, shop: Shop, name: str) -> None:
+    def hang() -> None:
+        is_called.set()
+        is_over.wait()
+
+    is_called, is_over, threads = threading.Event(), threading.Event(), threading.active_count()
+    with contextlib.ExitStack() as stack:
+        stack.callback(is_over.set)
+        stack.enter_context(pytest.raises(LockLost, match="the cluster has ended its lease"))
+        stack.enter_context(shop.locks.hold(name, lease=SHORT, on_lost=hang))
+        held = [stack.enter_context(shop.locks.hold(f"{name} {each}", lease=2 * SHORT)) for each in range(50)]
+        shop.rob(name)
+        assert is_called.wait(DEADLINE_S)
+        since = leases.clock()
+        wait_until(lambda: all(each._lease.asked > since for each in held), "all are renewed")
+        # The other one has the callback.
+        assert (all(each.is_held for each in held), threading.active_count() - threads) == (True, 2)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_forked_child_renews_its_own_locks(shop: Shop, name: str) -> None:
+    with shop.locks.hold(name) as parents:
+        if not (child := os.fork()):
+            status = 1
+            try:
+                with shop.locks.hold(f"{name} child", lease=SHORT) as lock:
+                    first = lock._lease.asked
+                    wait_until(lambda: lock._lease.asked > first or not lock.is_held, "a renewal")
+                status = 0
+            finally:
+                os._exit(status)
+        assert (os.waitpid(child, 0)[1], parents.is_held) == (0, True)
 
 
 def test_a_lost_lock_cancels_its_body_in_asyncio(server: Server, shop: Shop, name: str) -> None:
@@ -338,15 +362,6 @@ def test_a_cancelled_waiter_leaves_the_line(server: Server, shop: Shop, name: st
             assert (waiter.cancelled(), waiting(shop, name)) == (True, 0)
 
     asyncio.run(main())
-
-
-@pytest.mark.parametrize("free", [0, 1])
-def test_a_renewal_gives_its_turn_back_and_goes_on_without_one(shop: Shop, name: str, monkeypatch, free: int) -> None:
-    monkeypatch.setattr(leases, "_renewals", turns := threading.Semaphore(free))
-    lease = leases.Lease(SHORT, 0)
-    with shop.locks.hold(name) as lock:
-        lease.renew(Remote.of(shop.locks), None, shop.locks.renew, name, lock.token)
-    assert (lease.asked > 0, sum(turns.acquire(blocking=False) for _ in range(2))) == (True, free)
 
 
 # -- jobs

@@ -16,6 +16,7 @@ from typing import Any, ParamSpec, Protocol, Self, TypeVar, cast
 
 import attrs
 
+from txraft.client.background import Background
 from txraft.client.driver import begin, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
 from txraft.client.remote import Caller, StandIn
@@ -384,11 +385,19 @@ class Twins:
         self._settings = servers, timeout_s, tls_dir and os.path.abspath(tls_dir), login
         self._known = known
         self._idle: list[_Client] = []
+        self._backgrounds: dict[int, Background] = {}
         self._is_closed = False
 
     def twin(self) -> Twin:
         """See `Remote.twin`."""
         return Twin(self)
+
+    def background(self) -> Background:
+        """Return the client's thread in this process. A forked child lacks that of its parent."""
+        pid = os.getpid()
+        if pid not in self._backgrounds:
+            self._backgrounds.setdefault(pid, Background(*self._settings, lambda: self._known))
+        return self._backgrounds[pid]
 
     @contextlib.contextmanager
     def borrowed(self) -> Iterator[_Client]:
@@ -461,6 +470,10 @@ class Twin:
     def twin(self) -> Twin:
         """See `Remote`."""
         return Twin(self._twins)
+
+    def background(self) -> Background:
+        """See `Twins`."""
+        return self._twins.background()
 
     def close(self) -> None:
         """See `Remote`."""

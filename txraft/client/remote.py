@@ -210,6 +210,26 @@ class Remote:
         """
         self._caller.close()
 
+    def _background(self) -> Any:
+        """Return the client's `txraft.client.background.Background`. Only txraft's own parts use it."""
+        return cast(Any, self._caller.twin()).background()
+
+    def _send(
+        self, method: Callable[..., Any], args: Any, on_result: Callable[[Any, Exception | None], object]
+    ) -> None:
+        """Let that thread make a call, and pass the result or the error to `on_result` there. This never blocks."""
+        function = _function_of(method)
+
+        def on_outcome(outcome: bytes | Exception) -> None:
+            try:
+                result = result_of(function, outcome)
+            except Exception as error:
+                on_result(None, error)
+            else:
+                on_result(result, None)
+
+        self._background().call(function, args, self._timeout_s, on_outcome)
+
 
 def _function_of(method: object) -> Callable[..., Any]:
     function: Callable[..., Any] | None = getattr(method, "method", None)

@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import threading
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Self
 
 from txraft.client import Remote
 from txraft.errors import LockLost, LockTimeout
 from txraft.parts import leases
-from txraft.parts.leases import FRESH, PASSING, RENEWED, RETRY_S, TRUSTED, Lease, clock
+from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Keeper, Lease, clock
 
 if TYPE_CHECKING:
     from txraft.parts.locks.state import Locks
@@ -55,8 +53,8 @@ class Hold:
         self._on_lost = on_lost
         self._claim = ""
         self._lease = Lease(lease, -inf)
-        self._is_lost = False
-        self._is_over = threading.Event()
+        self._is_over = False
+        self._expect_no_news: Callable[[], object] = lambda: None
         # In asyncio, it cancels the body.
         self._limit: asyncio.Timeout | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -68,11 +66,11 @@ class Hold:
 
         It turns False before the lease ends at the servers, also if the process was paused. Then it stays False.
         """
-        if self._lease.asked == -inf or self._is_over.is_set():
+        if self._lease.asked == -inf or self._is_over:
             return False
         if self._lease.until(TRUSTED) <= 0:
-            self._is_lost = True
-        return not self._is_lost
+            self._lease.is_lost = True
+        return not self._lease.is_lost
 
     def check(self) -> None:
         """:raises LockLost: `is_held` is False."""
@@ -82,7 +80,7 @@ class Hold:
     def __enter__(self) -> Self:
         leases.require_may_block(self._remote, "with")
         leases.with_twin(self._remote, self._take)
-        leases.start_thread(f"lock {self._name}", self._keep)
+        self._keep()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -97,7 +95,7 @@ class Hold:
         await self._take(self._remote)
         if self._remote.is_asyncio:
             self._loop, self._limit = asyncio.get_running_loop(), await asyncio.timeout(None).__aenter__()
-        leases.start_thread(f"lock {self._name}", self._keep)
+        self._keep()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
@@ -160,31 +158,39 @@ class Hold:
                 await remote.within(limit_s).wait(bool, self._locks.token, self._name, self._claim)
 
     def _keep(self) -> None:
-        """Renew the lease until the body ends. Tell the body if that fails. This runs in a thread."""
-        lease = self._lease
-        renew = partial(lease.renew, self._remote, TRUSTED, self._locks.renew, self._name, self.token, self._duration)
-        while not self._is_over.wait(max(lease.until(RENEWED), min(RETRY_S, lease.seconds / 20))) and self.is_held:
-            # Not in this thread, which must be on time: no timeout ends the look-up of a server's name.
-            leases.start_thread(f"lock {self._name}, renewal", renew).join(lease.until(TRUSTED))
-            if not self.is_held:
-                break
-        if self._is_over.is_set():
-            return
-        if self._loop is not None:
-            # The loop may have been closed without ending the body.
-            with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._cancel_body)
-        if self._on_lost is not None:
-            self._on_lost()
+        """Have the lease renewed until the body ends, and tell the body if that fails."""
+        start, self._expect_no_news = leases.starter(), leases.expect_news()
+
+        def tell() -> None:
+            if self._loop is not None:
+                # The loop may have been closed without ending the body.
+                with contextlib.suppress(RuntimeError):
+                    self._loop.call_soon_threadsafe(self._cancel_body)
+            call_back()
+
+        def call_back() -> None:
+            if self._on_lost is None or self._is_over:
+                return
+            try:
+                # In a thread of its own, since it may take any time.
+                start(f"lock {self._name}", self._on_lost)
+            except RuntimeError:
+                # Thousands of locks may be lost at once, and the system limits the number of threads.
+                keeper.call_later(leases.RETRY_S, call_back)
+
+        keeper = Keeper.of(self._remote)
+        keeper.keep(self._lease, self._locks.renew, self._name, self.token, self._duration, on_lost=tell)
 
     def _cancel_body(self) -> None:
-        if self._limit is not None and not self._is_over.is_set():
+        if self._limit is not None and not self._is_over:
             self._limit.reschedule(0)
 
     def _end(self) -> bool:
         """Stop renewing. Return whether the lock was held until now."""
         was_held = self.is_held
-        self._is_over.set()
+        self._is_over = True
+        self._lease.stop()
+        self._expect_no_news()
         return was_held
 
     async def _release(self, remote: Remote) -> None:
@@ -193,7 +199,7 @@ class Hold:
     def _loss(self) -> LockLost:
         if self._lease.is_inherited:
             return LockLost(f"the lock {self._name!r} belongs to the process that has forked this one")
-        if not self._is_lost:
+        if not self._lease.is_lost:
             return LockLost(f"the lock {self._name!r} isn't held outside of `with`")
         why = "the cluster has ended its lease" if self._lease.is_refused else "its lease wasn't renewed in time"
         if self._lease.problem is not None:

@@ -1,0 +1,345 @@
+"""
+One thread for what a client does without its program, such as to renew leases.
+
+It has timers, and one connection on which any number of calls wait at once. It never blocks on a server, so a timer is
+on time whatever the calls do. The thread runs only while there is something to do.
+
+It is a thread of the operating system also after gevent's `patch_all()`, since a greenlet stands still while the
+program computes. So this module uses only what gevent hasn't replaced. It takes no lock that could wait, because signal
+handlers and the garbage collector may call it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import importlib
+import logging
+import os
+import select
+import socket
+import ssl
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from math import inf
+from time import monotonic
+from typing import Any
+
+from txraft.client.driver import Driver, Link, OnOutcome, in_random_order
+from txraft.client.protocol import CONNECT_S, ClientProtocol
+from txraft.net.client_tls import make_context
+
+MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0
+"""
+How often the thread drops cancelled timers, and ends if nothing is left.
+
+The pause doubles each time. So a program that makes a client for each short lock doesn't pile up threads.
+"""
+
+_RECEIVE_BYTES = 64 << 10
+
+_log = logging.getLogger("txraft.client")
+
+
+def original(module: str, name: str) -> Any:
+    """Return something of the standard library as it was before gevent replaced it."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(importlib.import_module(module), name) if monkey is None else monkey.get_original(module, name)
+
+
+def start_real_thread(name: str, work: Callable[[], object]) -> None:
+    """Do something in a thread of the operating system, which doesn't delay the end of the program."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        original("_thread", "start_new_thread")(work, ())
+    else:
+        threading.Thread(target=work, name=f"txraft {name}", daemon=True).start()
+
+
+class Timer:
+    """A function that is called later. `is_own`: it is the driver's, and no reason to keep the thread."""
+
+    __slots__ = ("function", "is_own")
+
+    def __init__(self, function: Callable[[], object], is_own: bool) -> None:
+        self.function: Callable[[], object] | None = function
+        self.is_own = is_own
+
+    def cancel(self) -> None:
+        """Don't call it. Any thread may do this, at any time."""
+        self.function = None
+
+
+class Background:
+    """
+    The thread of one client in one process. Any thread may call its methods. What it calls must not block.
+
+    :param known: returns a protocol object of the client that has learned the other servers.
+    :ivar keeper: for `txraft.parts.leases`, which has one object for each thread.
+    """
+
+    def __init__(
+        self,
+        servers: str,
+        timeout_s: float,
+        tls_dir: str | None,
+        login: tuple[str, str],
+        known: Callable[[], ClientProtocol],
+    ) -> None:
+        self.keeper: Any = None
+        self._tls_dir, self._known = tls_dir, known
+        later = partial(self._add, is_own=True)
+        self._driver = Driver(
+            object, servers, timeout_s, monotonic, later, partial(later, 0), self._connect, login=login
+        )
+        self._call_count = 0
+        self._connection: _Connection | None = None
+        self._numbers = count()
+        # Only the thread touches the heap. It takes new timers from `_arrivals`.
+        self._timers: list[tuple[float, int, Timer]] = []
+        self._arrivals: deque[tuple[float, int, Timer]] = deque()
+        self._wakes_at = -inf
+        self._running = original("_thread", "allocate_lock")()
+        self._bell: _Bell | None = None
+
+    def seconds(self) -> float:
+        """Return the time of the timers. Only differences mean something."""
+        return monotonic()
+
+    def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
+        """Call a function in the thread. :raises RuntimeError: the thread can't be started."""
+        return self._add(seconds, function, is_own=False)
+
+    def call(self, method: Callable[..., Any], args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
+        """Begin a call of a machine's method. The thread passes its outcome to `on_outcome`."""
+        self.call_later(0, partial(self._begin, method, args, timeout_s, on_outcome))
+
+    def _add(self, seconds: float, function: Callable[[], object], is_own: bool) -> Timer:
+        timer, due = Timer(function, is_own), monotonic() + seconds
+        self._arrivals.append((due, next(self._numbers), timer))
+        if not self._running.locked():
+            start_real_thread("leases", self._run)
+        elif due < self._wakes_at and (bell := self._bell) is not None:
+            bell.ring()
+        return timer
+
+    # -- in the thread
+
+    def _run(self) -> None:
+        # Two threads may have been started at once. One of them does the work.
+        while self._running.acquire(False):
+            try:
+                self._work()
+            finally:
+                self._bell = None
+                self._running.release()
+            # A timer may have been added while this thread still seemed to run.
+            if all(timer.is_own for _, _, timer in self._arrivals.copy()):
+                return
+
+    def _work(self) -> None:
+        """Run until there is nothing to do. The session stays for the next time."""
+        pause_s = MIN_SWEEP_S
+        while self._sweep():
+            if self._bell is None:
+                with contextlib.suppress(OSError):
+                    self._bell = _Bell()
+            # Without files for a bell, only this look finds new timers.
+            end = monotonic() + (pause_s if self._bell else MIN_SWEEP_S)
+            while monotonic() < end:
+                self._fire()
+                self._wait(end)
+            pause_s = min(2 * pause_s, MAX_SWEEP_S)
+        self._driver.protocol.interrupted(monotonic())
+        self._driver.run()
+
+    def _take_arrivals(self) -> None:
+        while self._arrivals:
+            heapq.heappush(self._timers, self._arrivals.popleft())
+
+    def _fire(self) -> None:
+        self._take_arrivals()
+        now = monotonic()
+        while self._timers and self._timers[0][0] <= now:
+            if (function := heapq.heappop(self._timers)[2].function) is not None:
+                _guarded(function)
+
+    def _wait(self, end: float) -> None:
+        """Wait for the next timer, a new one or the server, until `end` at most."""
+        self._take_arrivals()
+        # First this, then the look at `_arrivals`. So each new timer is either seen, or rings the bell.
+        self._wakes_at = min(end, self._timers[0][0]) if self._timers else end
+        wait_s = 0 if self._arrivals else max(0, self._wakes_at - monotonic())
+        poll, bell, connection = original("select", "poll")(), self._bell, self._connection
+        if bell is not None:
+            poll.register(bell.heard, select.POLLIN)
+        if connection is not None:
+            poll.register(connection.socket, select.POLLIN | (select.POLLOUT if connection.unsent else 0))
+        ready = dict(poll.poll(1000 * wait_s))
+        self._wakes_at = -inf
+        if bell is not None and ready.pop(bell.heard, 0):
+            os.read(bell.heard, _RECEIVE_BYTES)
+        if ready and connection is not None:
+            _guarded(connection.exchange)
+
+    def _sweep(self) -> bool:
+        """Drop the cancelled timers. Return whether there is anything left to do."""
+        self._take_arrivals()
+        self._timers = [each for each in self._timers if each[2].function is not None]
+        heapq.heapify(self._timers)
+        return bool(self._call_count) or not all(timer.is_own for _, _, timer in self._timers)
+
+    def _begin(self, method: Callable[..., Any], args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
+        def end(outcome: bytes | Exception) -> None:
+            self._call_count -= 1
+            _guarded(partial(on_outcome, outcome))
+
+        driver = self._driver
+        if driver.link is None and not self._call_count and (known := self._known()).knows_members:
+            driver.protocol.learn_from(known)
+        # The caller has looked the method up already.
+        driver.methods[method] = method
+        self._call_count += 1
+        try:
+            driver.call(method, args, {}, end, timeout_s=timeout_s)
+        except TypeError as error:
+            end(error)
+
+    def _connect(self, link: Link, host: str, port: int) -> None:
+        """Connect in another thread, since no timeout ends the look-up of a name."""
+
+        def work() -> None:
+            try:
+                made = _Connection(link, host, port, self._tls_dir)
+            except Exception as error:
+                # Not only the network: this reads the certificate's files, for example.
+                self.call_later(0, partial(link.lost, str(error)))
+            else:
+                self.call_later(0, partial(link_up, made))
+
+        def link_up(made: _Connection) -> None:
+            if self._driver.link is link:
+                self._connection = made
+            link.made(made.write, partial(abort, made))
+
+        def abort(made: _Connection) -> None:
+            if self._connection is made:
+                self._connection = None
+            made.socket.close()
+
+        try:
+            start_real_thread("leases, connecting", work)
+        except RuntimeError as error:
+            self.call_later(0, partial(link.lost, str(error)))
+
+
+def _guarded(function: Callable[[], object]) -> None:
+    """Call a function. Its mistake must not end the thread on which all leases depend."""
+    try:
+        function()
+    except Exception:
+        _log.exception("the client's thread has met an error, and goes on")
+
+
+class _Bell:
+    """A pipe that wakes the thread. It is closed with its last reference, so `ring` never hits another file."""
+
+    def __init__(self) -> None:
+        self.heard, self._rung = os.pipe()
+        os.set_blocking(self._rung, False)
+        for end in (self.heard, self._rung):
+            weakref.finalize(self, original("os", "close"), end).atexit = False
+
+    def ring(self) -> None:
+        """Make `heard` readable."""
+        with contextlib.suppress(BlockingIOError):
+            os.write(self._rung, b"!")
+
+
+class _Connection:
+    """A socket that never blocks once it is made. TLS is done in memory, since gevent replaces its sockets, too."""
+
+    def __init__(self, link: Link, host: str, port: int, tls_dir: str | None) -> None:
+        """Connect. This blocks."""
+        self.unsent = bytearray()
+        self._link = link
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        context = make_context(tls_dir)
+        self._tls = None if context is None else context.wrap_bio(self._incoming, self._outgoing)
+        self.socket = _open(host, port)
+        try:
+            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while self._tls is not None and not self._shake_hands(self._tls):
+                self._incoming.write(self._receive())
+            self.socket.setblocking(False)
+        except BaseException:
+            self.socket.close()
+            raise
+
+    def _shake_hands(self, tls: ssl.SSLObject) -> bool:
+        """Take a step of the handshake. Return whether it is complete."""
+        try:
+            tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        finally:
+            self.socket.sendall(self._outgoing.read())
+        return True
+
+    def _receive(self) -> bytes:
+        data: bytes = self.socket.recv(_RECEIVE_BYTES)
+        if not data:
+            raise ConnectionError("the server has closed the connection")
+        return data
+
+    def write(self, data: bytes) -> None:
+        """Send data as soon as the socket takes it."""
+        if self._tls is not None:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        self.unsent += data
+
+    def exchange(self) -> None:
+        """Send and receive what is possible now, and tell the link."""
+        data = b""
+        try:
+            with contextlib.suppress(BlockingIOError):
+                if self.unsent:
+                    del self.unsent[: self.socket.send(self.unsent)]
+            with contextlib.suppress(BlockingIOError):
+                data = self._decrypted(self._receive())
+        except OSError as error:
+            self._link.lost(str(error))
+        if data:
+            self._link.received(data)
+
+    def _decrypted(self, data: bytes) -> bytes:
+        if self._tls is None:
+            return data
+        self._incoming.write(data)
+        pieces = []
+        with contextlib.suppress(ssl.SSLWantReadError):
+            while piece := self._tls.read(_RECEIVE_BYTES):
+                pieces.append(piece)
+        return b"".join(pieces)
+
+
+def _open(host: str, port: int) -> socket.socket:
+    """:raises OSError: no address of the host can be reached in time."""
+    problem = OSError(f"{host} has no address")
+    for address in in_random_order(original("socket", "getaddrinfo")(host, port, type=socket.SOCK_STREAM)):
+        made: socket.socket = original("socket", "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+        try:
+            made.settimeout(CONNECT_S)
+            made.connect(address)
+        except OSError as error:
+            made.close()
+            problem = error
+        else:
+            return made
+    raise problem
