@@ -43,6 +43,7 @@ RULES = {
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "client.wire errors frontend sessions.table typed.versions",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
+    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.hooks",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
     "config": "core.machine_id errors frontend interfaces net.addresses typed util",

@@ -287,6 +287,10 @@ class LockTimeout(TxraftError, TimeoutError):
         super().__init__(f"the lock {name!r} is still held by others after {seconds} seconds")
 
 
+class JobLost(TxraftError):
+    """A worker no longer has its job of `txraft.parts.Jobs`, so it can't complete it. Nothing was changed."""
+
+
 class QueueFull(TxraftError):
     """
     A queue of `txraft.parts.Jobs` has no space. No job was added.

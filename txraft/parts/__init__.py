@@ -8,9 +8,9 @@ releases must read: tests/parts/test_format.py has a frozen log and snapshot.
 import importlib
 from typing import TYPE_CHECKING
 
-from txraft.errors import LockLost, LockTimeout, QueueFull
+from txraft.errors import JobLost, LockLost, LockTimeout, QueueFull
 from txraft.parts.coordinator import Coordinator
-from txraft.parts.jobs import Claimed, Failed, Jobs, QueueInfo, Totals
+from txraft.parts.jobs import Claimed, Failed, JobInfo, Jobs, QueueInfo, Totals, on_failed
 from txraft.parts.locks import Holder, LockInfo, Locks, Run
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
 
@@ -25,6 +25,8 @@ __all__ = [
     "Hold",
     "Holder",
     "Job",
+    "JobInfo",
+    "JobLost",
     "Jobs",
     "LockInfo",
     "LockLost",
@@ -38,6 +40,7 @@ __all__ = [
     "Slot",
     "Totals",
     "Worker",
+    "on_failed",
 ]
 
 _OF_CLIENTS = {"Hold": "locks.holding", "Job": "jobs.working", "Worker": "jobs.working"}

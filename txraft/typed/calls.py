@@ -34,6 +34,7 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, UpgradePending, reduce_error
+from txraft.typed.arrival import require_equal
 from txraft.typed.encoding import LONG, MAX_DEPTH, Codec, exact, is_deep
 from txraft.typed.types import Description, describe
 
@@ -85,7 +86,9 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         call = codec.encode_exactly(kind(*args))
         if len(call) > MAX_DEPTH:
             require_flat(call)
-        codec.decode_exactly(call)
+        arrived = codec.decode_exactly(call)
+        if about.equal:
+            require_equal(about.equal, args[about.names.index(about.equal)], getattr(arrived, about.equal))
     except RecursionError:
         raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
     except (TypeError, ValueError) as error:
@@ -308,6 +311,7 @@ class Signature:
     :ivar calls: for each number of arguments, a type that encodes as a call, and its codec.
     :ivar result: for results.
     :ivar check: see `before_sending`.
+    :ivar equal: the parameter that `arrives_equal`, or an empty text.
     """
 
     is_command: bool
@@ -319,6 +323,7 @@ class Signature:
     calls: dict[int, tuple[type[msgspec.Struct], Codec]]
     result: Codec
     check: Callable[..., object] | None = None
+    equal: str = ""
 
 
 @functools.cache
@@ -350,6 +355,7 @@ def signature_of(method: Method) -> Signature:
             {count: (call, Codec(call)) for count, call in calls.items()},
             Codec(exact(types.get("return", Any), keep_ints=False)),
             getattr(method, "txraft_check", None),
+            getattr(method, "txraft_equal", ""),
         )
     except (TypeError, NameError) as error:
         raise TypeError(f"{_name(method)}: {error}") from None

@@ -127,6 +127,13 @@ def set_state(machine: Machine, state: Mapping[str, object]) -> None:
         vars(_at(machine, path))[name] = value
 
 
+def hooks_in(machine: type) -> Iterator[tuple[str, Any]]:
+    """Yield the name of each method with a `txraft.typed.hooks.Hook`, and that hook. An override inherits it."""
+    for name, member in (pair for each in machine.__mro__ for pair in vars(each).items()):
+        if inspect.isfunction(member):
+            yield from ((name, hook) for hook in getattr(member, "txraft_hooks", ()))
+
+
 def _at(machine: Machine, path: str) -> Machine:
     return functools.reduce(getattr, path.split("."), machine) if path else machine
 
@@ -165,6 +172,8 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
     for name, target in proposers.items():
         if target not in methods:
             raise TypeError(f"{title}.{name} is @on_leader for {target.removeprefix(LEADER)}, which isn't a @command")
+    for name, hook in hooks_in(machine):
+        hook.require_part(kind, name)
     return Part(path, title, machine, attributes_of(kind, bool(path)), (*part_types(kind),), methods, proposers)
 
 

@@ -49,6 +49,7 @@ from txraft.typed.digest import METHOD, Fields, digest_of
 from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.floor import FLOOR, Floor, has_counters
 from txraft.typed.generics import class_of
+from txraft.typed.hooks import REPLICAS
 from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
 from txraft.typed.machine import OF_ENTRY, Machine, lost_timers, make
 from txraft.typed.migration import lineage_of
@@ -141,6 +142,7 @@ class TypedStateMachine:
     def _use(self, kind: Any, machine: Machine) -> None:
         """Let an object of one of the lineage's classes run the entries from now on. Call `_follow` next."""
         self.machine, self.running_class = machine, kind
+        REPLICAS[id(machine)] = self
         self.code = code_of(kind)
         self._modules = {class_of(kind).__module__: class_of(self._lineage.newest).__module__}
         self._failing: set[object] = set()

@@ -6,9 +6,20 @@ A job waits, runs or has failed. A finished job is forgotten.
 Each queue has one heap of its waiting jobs, by due time. So nothing moves when jobs become due, however many they are.
 A timer for the first job only makes the leader append an entry, at which the workers' watches see the new time.
 
+A cancelled job stays in that heap until it comes first, or until the heap is rebuilt: to find it would take too long.
+
 A put wakes the watches of all idle workers, but only one should answer with a write. So a queue lists its idle workers,
 the most recent first, and `turn` tells each how many are ahead. The list needs no leases: a dead worker only delays the
-next one a little, and sinks as the others come back.
+next one a little, and sinks as the others come back. A queue without jobs holds a roll call from time to time: `turn`
+answers as if one job were due. If no worker claims then, the queue ends.
+
+A job that is claimed together with a finish is prefetched: the worker's loop may never come for it, and doesn't say
+when it does. So the first lease that ends like this isn't held against the job.
+
+The records are a format: users' methods may have them as parameters, and servers of 0.3 share their snapshots. So what
+version 2 adds is in attributes of its own. They stay empty while version 1 is active.
+
+Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
 """
 
 from __future__ import annotations
@@ -16,14 +27,15 @@ from __future__ import annotations
 import copy
 import heapq
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from itertools import chain, islice
+from operator import indexOf
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from txraft import Machine, command, helper, query
-from txraft.errors import QueueFull
+from txraft.errors import JobLost, QueueFull
 from txraft.parts import timers
 from txraft.parts.arguments import (
     LEASE,
@@ -35,12 +47,18 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
+from txraft.parts.jobs.texts import shown, valid
+from txraft.typed.arrival import arrives_equal
+from txraft.typed.hooks import Hook, call_hooks
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.working import Worker
 
 T = TypeVar("T")
 Old = TypeVar("Old")
+F = TypeVar("F", bound=Callable[..., object])
+
+State = Literal["waiting", "running", "failed"]
 
 ATTEMPTS = 10
 BACKOFF = timedelta(seconds=1)
@@ -54,6 +72,15 @@ MAX_IDLE = 1000
 """How many idle workers a queue lists. Further ones share the last place."""
 MAX_READY = 1000
 """Up to how many due jobs `overview` counts."""
+
+QUIET = timedelta(seconds=50)
+ROLL_CALL = timedelta(seconds=10)
+"""After a queue has had neither a job nor a claim for `QUIET`, its workers have so long to show that they are alive."""
+
+CANCELLED_SHARE = 8
+"""A heap is rebuilt when more than one in so many of its jobs are cancelled."""
+SMALL_INDEX = 1000
+"""Up to this size, a rollback also restores the order of a dict in which the order means nothing."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +112,31 @@ class Failed(Generic[T]):
     attempts: int
     error: str
     time: datetime
+
+
+@dataclass(frozen=True)
+class JobInfo:
+    """
+    A job, as an operator sees it. Each job can be shown like this, whatever its payload is.
+
+    :ivar payload: its first 500 characters, as text.
+    :ivar attempt: how many of its `attempts` have begun.
+    :ivar due: if it waits, when it is due, from the time of the last entry. Negative: it is overdue.
+    :ivar worker: if it runs, the worker's name.
+    :ivar error: if it has failed, the error of its last attempt. `time` is the end of that attempt.
+    """
+
+    id: int
+    queue: str
+    state: Literal["waiting", "running", "failed"]
+    payload: str
+    key: str | None
+    attempt: int
+    attempts: int
+    due: timedelta | None
+    worker: str | None
+    error: str | None
+    time: datetime | None
 
 
 @dataclass(frozen=True)
@@ -134,7 +186,7 @@ class _Job(Generic[T]):
 
 @dataclass(slots=True)
 class _Run:
-    """The lease of a running job."""
+    """The lease of a running job. It outlasts a job that a command has completed, until the worker is done, too."""
 
     worker: str
     token: int
@@ -144,8 +196,8 @@ class _Run:
 @dataclass(slots=True)
 class _Queue:
     """
-    :ivar waiting: a heap of due time and id.
-    :ivar alarm: the due time of the first job, if that is in the future.
+    :ivar waiting: a heap of due time and id. It may have cancelled jobs, but not in the first place.
+    :ivar alarm: the due time of the first job, if that is in the future. Without jobs, the next step of the roll call.
     :ivar keys: the ids of the waiting and running jobs that have keys.
     :ivar failed: error and time by id, the oldest first.
     :ivar idle: the workers that found nothing to claim, the most recent first.
@@ -170,6 +222,8 @@ class Jobs(Machine, Generic[T]):
     :param max_failed: how many failed jobs each queue keeps, 10,000 by default. It drops the oldest.
     """
 
+    version = 2
+
     max_jobs: int | None = None
     max_failed: int = 10_000
 
@@ -184,6 +238,14 @@ class Jobs(Machine, Generic[T]):
     _finished: int
     _failed: int
 
+    # Since version 2.
+    _prefetched: set[int]  # Running jobs that may not have begun.
+    _singles: set[int]  # Jobs whose lease has once ended while they were prefetched. Only `claim` starts them.
+    _cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
+    _quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
+    _has_roll_calls: bool  # False while there may be queues of version 1 that lack their timer.
+    _skipped_ids: int
+
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
         # A subclass may have other defaults.
         self.set_limits(self.max_jobs if max_jobs is None else max_jobs, max_failed)
@@ -191,6 +253,7 @@ class Jobs(Machine, Generic[T]):
     # -- producers
 
     @command
+    @arrives_equal("payload")
     def put(
         self,
         payload: T,
@@ -209,6 +272,7 @@ class Jobs(Machine, Generic[T]):
         :param attempts: after so many failed attempts, the job has failed.
         :param backoff: the pause after the first failed attempt. It doubles after each further one, up to an hour.
         :raises QueueFull: the queue has `max_jobs` jobs. See `require_space`.
+        :raises TypeError: a client passes a payload that would arrive as another value.
         """
         require_valid_job(queue, attempts, backoff)
         require_duration("delay", delay)
@@ -221,9 +285,30 @@ class Jobs(Machine, Generic[T]):
         # A copy, since the owner's command may pass a part of its state, and change that later.
         job = _Job(copy.deepcopy(payload), queue, key, attempts, backoff, self.elapsed + delay, 0)
         self._last_id += 1
+        self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
         return self._last_id
+
+    @command
+    def cancel(self, id: int | None = None, *, key: str | None = None, queue: str = "") -> bool:
+        """
+        Forget a waiting job. Pass its id, or its key and its queue.
+
+        Return False, and change nothing, if no such job waits. It may run, have finished or have failed.
+        """
+        if (id is None) == (key is None):
+            raise ValueError("pass either the id of a job, or its key, as in cancel(key='order 7')")
+        if key is not None:
+            require_text("key", key)
+            require_text("queue", queue, may_be_empty=True)
+            id = self._queues[queue].keys.get(key) if queue in self._queues else None
+        elif type(id) is not int:
+            raise TypeError(f"id is {shown(id)!r}; use the number that put has returned, or write key=...")
+        if id is None or self._state_of(id) != "waiting":
+            return False
+        self._withdraw(id)
+        return True
 
     @query
     def require_space(self, count: int = 1, queue: str = "") -> None:
@@ -233,8 +318,7 @@ class Jobs(Machine, Generic[T]):
         :raises QueueFull: they don't.
         """
         require_number("count", count, 0, MAX_JOBS)
-        found = self._queues.get(queue)
-        size = len(found.waiting) + found.running if found else 0
+        size = self._count_waiting(queue) + self._queues[queue].running if queue in self._queues else 0
         if count and self.max_jobs is not None and size + count > self.max_jobs:
             name = f"the queue {queue!r}" if queue else "the queue"
             raise QueueFull(f"{name} has {size} jobs, and max_jobs is {self.max_jobs}; try later, or add workers")
@@ -300,22 +384,18 @@ class Jobs(Machine, Generic[T]):
         :param worker: a unique name of the caller. If this worker already runs a job, it gets that job again.
         """
         _require_valid_claim(worker, lease, queue)
-        if worker in self._workers:
+        if self._job_id_of(worker) is not None:
             self._extend(self._workers[worker], lease)
+        elif self._first_due(queue) is None:
+            self._list_as_idle(worker, queue)
         else:
-            found = self._queue(queue)
-            if worker in found.idle:
-                found.idle.remove(worker)
-            if not found.waiting or found.waiting[0][0] > self.elapsed:
-                found.idle = [worker, *found.idle[: MAX_IDLE - 1]]
-                return None
             self._start(queue, worker, lease)
         return self.job_of(worker)
 
     @query
     def job_of(self, worker: str) -> Claimed[T] | None:
         """Return the job that a worker runs. Ask this if `claim` raises `AnswerNotKept`, as for a large payload."""
-        if (job_id := self._workers.get(worker)) is None:
+        if (job_id := self._job_id_of(worker)) is None:
             return None
         job = self._jobs[job_id]
         return Claimed(job_id, self._runs[job_id].token, job.payload, job.attempt)
@@ -327,6 +407,8 @@ class Jobs(Machine, Generic[T]):
         if not self._is_valid(id, token):
             return False
         self._extend(id, lease)
+        # A worker renews only a job that has begun.
+        self._discard(self._prefetched, id)
         return True
 
     @command
@@ -334,23 +416,81 @@ class Jobs(Machine, Generic[T]):
         """Forget a job that is done. Return False, and change nothing, if the token no longer has the job."""
         if not self._is_valid(id, token):
             return False
-        self._stop(id)
-        self._tidy(self._jobs.pop(id).queue)
-        self._finished += 1
+        if id in self._jobs:
+            self._finish(id)
+        self._end_lease(id)
         return True
+
+    def complete(self, id: int, token: int) -> T:
+        """
+        In a command of yours, finish a job, and return its payload. So the rest of the command runs exactly once.
+
+            @command
+            def paid(self, id: int, token: int) -> None:
+                order = self.charges.complete(id, token)
+
+        The end of the worker's `with job` then has nothing left to do.
+
+        :raises JobLost: the token no longer has the job, or has already completed it. Nothing was changed.
+        """
+        if not self._is_valid(id, token) or id not in self._jobs:
+            raise JobLost(f"the token {token} doesn't have job {id}: its lease has ended, or the job has")
+        payload = self._finish(id)
+        if self.version < 2:
+            self._end_lease(id)
+        # A rollback brings the job back, so the caller must not change the original.
+        return copy.deepcopy(payload) if self._txraft_undo.depth else payload
 
     @command
     def finish_and_claim(
         self, id: int, token: int, worker: str, lease: timedelta = LEASE, queue: str = ""
     ) -> tuple[bool, Claimed[T] | None]:
-        """Return the results of `finish` and `claim`, which so take only one entry."""
+        """
+        Return the results of `finish` and `claim`, which so take only one entry.
+
+        The new job is prefetched. If its lease ends before its first renewal, the attempt doesn't count. From then on,
+        only `claim` starts that job, and this command returns None while it comes first.
+        """
         _require_valid_claim(worker, lease, queue)
-        return self.finish(id, token), self.claim(worker, lease, queue)
+        is_finished = self.finish(id, token)
+        if self.version < 2 or self._job_id_of(worker) is not None:
+            return is_finished, self.claim(worker, lease, queue)
+        if self._first_due(queue) in self._singles:
+            self._list_as_idle(worker, queue)
+            return is_finished, None
+        if (claimed := self.claim(worker, lease, queue)) is not None:
+            self._add(self._prefetched, claimed.id)
+        return is_finished, claimed
+
+    @command
+    def claim_next(
+        self,
+        worker: str,
+        lease: timedelta = LEASE,
+        queue: str = "",
+        done: tuple[int, int] | None = None,
+        with_payload: bool = True,
+    ) -> tuple[bool, int, Claimed[T] | None]:
+        """
+        Do `claim`, or `finish_and_claim` if `done` has the id and the token of a job. `work` does this for you.
+
+        Return whether the finish counted, how many attempts the new job has in all, and that job. 0: there is none.
+
+        :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
+        """
+        if done is None:
+            is_finished, claimed = True, self.claim(worker, lease, queue)
+        else:
+            is_finished, claimed = self.finish_and_claim(*done, worker, lease, queue)
+        return is_finished, self._jobs[claimed.id].attempts if claimed else 0, claimed if with_payload else None
 
     @command
     def fail(self, id: int, token: int, error: str) -> bool:
         """End an attempt that has failed. Return False, and change nothing, if the token no longer has the job."""
         if not self._is_valid(id, token):
+            return False
+        if id not in self._jobs:
+            self._end_lease(id)
             return False
         job = self._jobs[id]
         doubled = min(job.backoff, MAX_BACKOFF) * 2 ** min(job.attempt - 1, 32)
@@ -368,17 +508,15 @@ class Jobs(Machine, Generic[T]):
         if job_id is not None and error is not None:
             self.fail(job_id, self._runs[job_id].token, error)
         elif job_id is not None:
-            self._stop(job_id)
-            self._jobs[job_id].attempt -= 1
-            self._enqueue(job_id)
+            self._give_back(job_id)
         if queue in self._queues and worker in self._queues[queue].idle:
-            self._queues[queue].idle.remove(worker)
+            self._unlist(worker, self._queues[queue])
             self._tidy(queue)
 
     @query
     def turn(self, worker: str, queue: str = "") -> int | None:
         """
-        Return None while no job is due. An idle worker watches this.
+        Return None while there is no reason to claim. An idle worker watches this.
 
         0 means that the worker should `claim` now. Otherwise, about so many other workers could take each due job
         first, and this one should claim only if they don't.
@@ -387,10 +525,11 @@ class Jobs(Machine, Generic[T]):
             # The answer to its claim was lost.
             return 0
         found = self._queues.get(queue)
-        if found is None or not found.waiting:
+        is_roll_call = queue in self._quiet and self.elapsed >= self._quiet[queue] + QUIET
+        if found is None or not (found.waiting or is_roll_call):
             return None
         ahead = found.idle.index(worker) if worker in found.idle else len(found.idle)
-        ready = _count_due(found.waiting, self.elapsed, ahead + 1)
+        ready = 1 if is_roll_call else self._count_due(found, ahead + 1)
         return ahead // ready if ready else None
 
     # -- operators
@@ -402,8 +541,8 @@ class Jobs(Machine, Generic[T]):
         return [
             QueueInfo(
                 name,
-                len(queue.waiting),
-                _count_due(queue.waiting, self.elapsed, MAX_READY),
+                self._count_waiting(name),
+                self._count_due(queue, MAX_READY),
                 queue.running,
                 len(queue.failed),
                 queue.waiting[0][0] - self.elapsed if queue.waiting else None,
@@ -414,11 +553,37 @@ class Jobs(Machine, Generic[T]):
     @query
     def totals(self) -> Totals:
         """Return the counters of all queues."""
-        return Totals(self._last_id, self._finished, self._failed, len(self._queues))
+        return Totals(self._last_id - self._skipped_ids, self._finished, self._failed, len(self._queues))
+
+    @query
+    def listing(
+        self,
+        queue: str | None = None,
+        state: Literal["waiting", "running", "failed"] | None = None,
+        limit: int = 100,
+        after: int = 0,
+    ) -> list[JobInfo]:
+        """
+        Return up to `limit` jobs, by id. For the next page, pass the last id as `after`.
+
+        This looks at the id of each job that fits, so it is for operators and tests.
+
+        :param queue: None: all queues.
+        :param state: None: all states.
+        """
+        require_number("limit", limit, 0, MAX_ROWS)
+        if state not in (None, "waiting", "running", "failed"):
+            raise ValueError(f"state is {state!r}; use 'waiting', 'running', 'failed' or None")
+        ids = (each for each in self._ids(queue, state) if each > after and each in self._jobs)
+        return [*map(self._info, heapq.nsmallest(limit, ids))]
 
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
-        """Return up to `limit` failed jobs of a queue, by id. For the next page, pass the last id as `after`."""
+        """
+        Return up to `limit` failed jobs of a queue, by id. For the next page, pass the last id as `after`.
+
+        This raises an exception if one of them has a payload that can't be delivered. `listing` shows such jobs, too.
+        """
         require_number("limit", limit, 0, MAX_ROWS)
         failures = self._failures(queue)
         ids = heapq.nsmallest(limit, (each for each in failures if each > after))
@@ -431,146 +596,425 @@ class Jobs(Machine, Generic[T]):
 
         Return False if there is no such failed job, or if another job has its key now.
         """
-        if not self._has_failed(id):
-            return False
-        job = self._jobs[id]
-        queue = self._queues[job.queue]
-        if job.key in queue.keys:
-            return False
-        del queue.failed[id]
-        job.attempt, job.due = 0, self.elapsed
-        self._enqueue(id)
-        return True
+        return self._state_of(id) == "failed" and self._retry(id, keeps_order=True)
 
     @command
-    def drop(self, id: int) -> bool:
-        """Forget a failed job. Return False if there is no such failed job."""
-        if not self._has_failed(id):
+    def drop(self, id: int, *, force: bool = False) -> bool:
+        """
+        Forget a failed job. Return False if there is no such failed job.
+
+        :param force: also forget a job that waits or runs. Its worker goes on, but can't finish or complete it.
+        """
+        state = self._state_of(id)
+        if state == "failed":
+            self._drop(id, keeps_order=True)
+        elif state is None or not force:
             return False
-        name = self._jobs.pop(id).queue
-        del self._queues[name].failed[id]
-        self._tidy(name)
+        elif state == "waiting":
+            self._withdraw(id)
+        else:
+            self._end_lease(id)
+            self._take_out(id)
+            self._tidy(self._forget(id).queue)
         return True
 
     @command
     def retry_all(self, queue: str = "") -> int:
         """`retry` all failed jobs of a queue. Return how many were put back."""
-        return sum(map(self.retry, [*self._failures(queue)]))
+        self._txraft_undo.content(failures := self._failures(queue))
+        return sum(self._retry(each, keeps_order=False) for each in [*failures])
 
     @command
     def drop_all(self, queue: str = "") -> int:
         """Forget all failed jobs of a queue. Return their number."""
-        return sum(map(self.drop, [*self._failures(queue)]))
+        count = len(self._failures(queue))
+        self._drop_oldest(queue, count)
+        return count
 
     # -- the engine calls these
 
     def wake_at(self) -> timedelta | None:
+        if not self._has_roll_calls and self._queues and self.version >= 2:
+            return self.elapsed
         return min([each[0][0] for each in (self._ends, self._alarms) if each], default=None)
 
     def wake(self) -> None:
-        for _, job_id in timers.due(self._ends, self.elapsed):
-            error = f"the lease ended: the worker {self._runs[job_id].worker} has died, or can't reach the cluster"
-            # No back-off: the job has already waited for the lease.
-            self._end_attempt(job_id, error, self._jobs[job_id].due)
+        # One by one, since a hook may end or renew other jobs.
+        while self._ends and self._ends[0][0] <= self.elapsed:
+            self._expire(self._ends[0][1])
         for _, name in timers.due(self._alarms, self.elapsed):
             self._tidy(name)
+        if not self._has_roll_calls and self.version >= 2:
+            self._has_roll_calls = True
+            for name in [*self._queues]:
+                self._tidy(name)
+
+    def _raise_counters(self, floor: int) -> None:
+        """Skip the ids and tokens that the cluster may have issued before a restore. See `txraft.typed.floor`."""
+        if self.version >= 2:
+            self._skipped_ids += max(0, floor - self._last_id)
+        self._last_id, self._last_token = max(self._last_id, floor), max(self._last_token, floor)
 
     def check(self) -> None:
-        places = [(job_id, self._jobs[job_id].queue) for job_id in self._runs]
+        runs = [job_id for job_id in self._runs if job_id in self._jobs]
+        places = [(job_id, self._jobs[job_id].queue) for job_id in runs]
         for name, queue in self._queues.items():
-            running = [job_id for job_id in self._runs if self._jobs[job_id].queue == name]
-            active = [*running, *(job_id for _, job_id in queue.waiting)]
-            keys = [(self._jobs[each].key, each) for each in active if self._jobs[each].key is not None]
+            running = [job_id for job_id in runs if self._jobs[job_id].queue == name]
+            waiting = [job_id for _, job_id in queue.waiting if job_id in self._jobs]
+            keys = [(self._jobs[each].key, each) for each in running + waiting if self._jobs[each].key is not None]
             assert sorted(keys) == sorted(queue.keys.items()), f"the keys of {name!r} aren't those of its jobs"
             assert queue.running == len(running), f"{name!r} miscounts its running jobs"
-            assert active or queue.failed or queue.idle, f"{name!r} is empty, but is kept"
-            places += [(job_id, name) for job_id in (*active[len(running) :], *queue.failed)]
+            assert self._count_waiting(name) == len(waiting), f"{name!r} miscounts its cancelled jobs"
+            assert not queue.waiting or queue.waiting[0][1] in self._jobs, f"a cancelled job comes first in {name!r}"
+            has_jobs = bool(running or waiting or queue.failed)
+            assert has_jobs or queue.idle, f"{name!r} is empty, but is kept"
+            assert has_jobs or queue.alarm is not None or not self._has_roll_calls, f"{name!r} would never end"
+            assert not (has_jobs and name in self._quiet), f"{name!r} has jobs, but counts as quiet"
+            places += [(job_id, name) for job_id in (*waiting, *queue.failed)]
         assert sorted(places) == sorted((each, job.queue) for each, job in self._jobs.items()), "a job is misplaced"
         assert all(0 <= job.attempt <= job.attempts for job in self._jobs.values()), "a job had too many attempts"
         assert self._workers == {run.worker: each for each, run in self._runs.items()}, "a worker has the wrong job"
         assert self._ends == sorted((run.end, each) for each, run in self._runs.items()), "a lease has no timer"
         alarms = [(queue.alarm, name) for name, queue in self._queues.items() if queue.alarm is not None]
         assert self._alarms == sorted(alarms), "a queue has no timer"
+        assert self._prefetched <= {*runs} - self._singles, "a job is wrongly marked as prefetched"
+        assert self._singles <= self._jobs.keys(), "a job has left its mark behind"
+        assert {*self._cancelled, *self._quiet} <= self._queues.keys(), "a queue has left something behind"
 
-    # -- the moves of a job
-
-    def _queue(self, name: str) -> _Queue:
-        if name not in self._queues:
-            self._queues[name] = _Queue([], None, 0, {}, {}, [])
-        return self._queues[name]
+    # -- looking
 
     def _failures(self, queue: str) -> dict[int, tuple[str, datetime]]:
         return self._queues[queue].failed if queue in self._queues else {}
 
-    def _has_failed(self, job_id: int) -> bool:
-        return job_id in self._jobs and job_id in self._failures(self._jobs[job_id].queue)
+    def _state_of(self, job_id: int) -> State | None:
+        if job_id not in self._jobs:
+            return None
+        if job_id in self._runs:
+            return "running"
+        return "failed" if job_id in self._failures(self._jobs[job_id].queue) else "waiting"
 
     def _is_valid(self, job_id: int, token: int) -> bool:
         return job_id in self._runs and self._runs[job_id].token == token
 
+    def _job_id_of(self, worker: str) -> int | None:
+        job_id = self._workers.get(worker)
+        return job_id if job_id in self._jobs else None
+
+    def _first_due(self, name: str) -> int | None:
+        queue = self._queues.get(name)
+        return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
+
+    def _count_waiting(self, name: str) -> int:
+        return len(self._queues[name].waiting) - self._cancelled.get(name, 0)
+
+    def _count_due(self, queue: _Queue, most: int) -> int:
+        """Return how many jobs are due, or `most` if there are more. Cost: the result and the cancelled jobs."""
+        heap, time, count, places = queue.waiting, self.elapsed, 0, [0]
+        while places and count < most:
+            place = places.pop()
+            if place < len(heap) and heap[place][0] <= time:
+                count += heap[place][1] in self._jobs
+                places += 2 * place + 1, 2 * place + 2
+        return count
+
+    def _ids(self, name: str | None, state: State | None) -> Iterable[int]:
+        """Return the ids of the jobs with this queue and state, and those of some cancelled jobs. None: any."""
+        queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
+        by_state: dict[State, Iterable[int]] = {
+            "waiting": (job_id for queue in queues for _, job_id in queue.waiting),
+            "running": (each for each in self._runs if each in self._jobs and name in (None, self._jobs[each].queue)),
+            "failed": (job_id for queue in queues for job_id in queue.failed),
+        }
+        return chain(*by_state.values()) if state is None else by_state[state]
+
+    def _info(self, job_id: int) -> JobInfo:
+        job, state = self._jobs[job_id], self._state_of(job_id)
+        assert state is not None
+        error, time = self._failures(job.queue).get(job_id, (None, None))
+        return JobInfo(
+            *(job_id, job.queue, state, shown(job.payload), job.key, job.attempt, job.attempts),
+            due=job.due - self.elapsed if state == "waiting" else None,
+            worker=self._runs[job_id].worker if state == "running" else None,
+            error=None if error is None else valid(str(error)),
+            time=time,
+        )
+
+    # -- the moves of a job
+
     def _enqueue(self, job_id: int) -> None:
-        job = self._jobs[job_id]
+        job, undo = self._jobs[job_id], self._txraft_undo
         queue = self._queue(job.queue)
         if job.key is not None:
+            undo.item(queue.keys, job.key)
             queue.keys[job.key] = job_id
-        heapq.heappush(queue.waiting, (job.due, job_id))
+        undo.heappush(queue.waiting, (job.due, job_id))
         self._tidy(job.queue)
+
+    def _withdraw(self, job_id: int) -> None:
+        """Forget a waiting job."""
+        job, undo = self._forget(job_id), self._txraft_undo
+        queue = self._queues[job.queue]
+        if job.key is not None:
+            self._remove(queue.keys, job.key)
+        cancelled = self._cancelled.get(job.queue, 0) + 1
+        if self.version < 2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
+            undo.fields(queue, "waiting")
+            queue.waiting = [each for each in queue.waiting if each[1] in self._jobs]
+            heapq.heapify(queue.waiting)
+            cancelled = 0
+        self._skip_cancelled(job.queue, cancelled)
+        self._tidy(job.queue)
+
+    def _skip_cancelled(self, name: str, count: int) -> None:
+        """Let a waiting job come first in a heap that has `count` cancelled ones."""
+        heap, undo = self._queues[name].waiting, self._txraft_undo
+        while count and heap[0][1] not in self._jobs:
+            undo.heappop(heap)
+            count -= 1
+        if count:
+            undo.item(self._cancelled, name)
+            self._cancelled[name] = count
+        elif name in self._cancelled:
+            self._remove(self._cancelled, name)
 
     def _start(self, name: str, worker: str, lease: timedelta) -> None:
         """Let the first job of a queue run."""
-        queue = self._queues[name]
-        _, job_id = heapq.heappop(queue.waiting)
+        queue, undo = self._queues[name], self._txraft_undo
+        if worker in self._workers:
+            self._end_lease(self._workers[worker])
+        if worker in queue.idle:
+            self._unlist(worker, queue)
+        _, job_id = undo.heappop(queue.waiting)
+        if name in self._cancelled:
+            self._skip_cancelled(name, self._cancelled[name])
+        if undo.depth:
+            undo.fields(queue, "running")
+            undo.fields(self._jobs[job_id], "attempt")
+            undo.item(self._runs, job_id)
+            undo.item(self._workers, worker)
         queue.running += 1
         self._jobs[job_id].attempt += 1
         self._last_token += 1
         run = self._runs[job_id] = _Run(worker, self._last_token, self.elapsed + lease)
         self._workers[worker] = job_id
-        timers.add(self._ends, (run.end, job_id))
+        self._set_timer(self._ends, job_id, None, run.end)
         self._tidy(name)
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]
-        timers.remove(self._ends, (run.end, job_id))
         # Never shorter: the worker may rely on an earlier answer.
-        run.end = max(run.end, self.elapsed + lease)
-        timers.add(self._ends, (run.end, job_id))
+        end = max(run.end, self.elapsed + lease)
+        self._set_timer(self._ends, job_id, run.end, end)
+        self._txraft_undo.fields(run, "end")
+        run.end = end
 
-    def _stop(self, job_id: int) -> None:
-        """Take a running job out of its queue. The caller decides what becomes of it."""
-        job, run = self._jobs[job_id], self._runs.pop(job_id)
-        del self._workers[run.worker]
-        timers.remove(self._ends, (run.end, job_id))
+    def _end_lease(self, job_id: int) -> None:
+        run = self._runs[job_id]
+        self._remove(self._runs, job_id)
+        self._remove(self._workers, run.worker)
+        self._set_timer(self._ends, job_id, run.end, None)
+
+    def _take_out(self, job_id: int) -> None:
+        """Take a running job out of its queue. The caller decides what becomes of it, and of its lease."""
+        job = self._jobs[job_id]
         queue = self._queues[job.queue]
+        self._txraft_undo.fields(queue, "running")
         queue.running -= 1
         if job.key is not None:
-            del queue.keys[job.key]
+            self._remove(queue.keys, job.key)
+        self._discard(self._prefetched, job_id)
+
+    def _finish(self, job_id: int) -> T:
+        """Forget a running job that is done, but not its lease. Return its payload."""
+        self._take_out(job_id)
+        job = self._forget(job_id)
+        self._tidy(job.queue)
+        self._finished += 1
+        return job.payload
+
+    def _give_back(self, job_id: int) -> None:
+        """End a lease. Its job gets its place back, and the attempt doesn't count."""
+        self._end_lease(job_id)
+        if job_id in self._jobs:
+            self._take_out(job_id)
+            self._txraft_undo.fields(self._jobs[job_id], "attempt")
+            self._jobs[job_id].attempt -= 1
+            self._enqueue(job_id)
+
+    def _expire(self, job_id: int) -> None:
+        """End a lease whose time is over."""
+        if job_id not in self._jobs:
+            self._end_lease(job_id)
+        elif job_id in self._prefetched:
+            self._give_back(job_id)
+            # The job may have begun after all, and have killed its worker. Next time, that must count.
+            self._add(self._singles, job_id)
+        else:
+            error = f"the lease ended: the worker {self._runs[job_id].worker} has died, or can't reach the cluster"
+            # No back-off: the job has already waited for the lease.
+            self._end_attempt(job_id, error, self._jobs[job_id].due)
 
     def _end_attempt(self, job_id: int, error: str, due: timedelta) -> None:
         """Let a running job wait until `due`, or let it fail if this was its last attempt."""
-        self._stop(job_id)
-        job = self._jobs[job_id]
+        self._end_lease(job_id)
+        self._take_out(job_id)
+        job, undo = self._jobs[job_id], self._txraft_undo
         if job.attempt < job.attempts:
+            undo.fields(job, "due")
             job.due = due
             self._enqueue(job_id)
             return
         self._failed += 1
-        failures = self._queues[job.queue].failed
+        self._discard(self._singles, job_id)
+        failures, attempts = self._queues[job.queue].failed, job.attempt
+        undo.item(failures, job_id)
         failures[job_id] = error, self.now
-        for oldest in [*islice(failures, max(0, len(failures) - self.max_failed))]:
-            self.drop(oldest)
+        self._drop_oldest(job.queue, len(failures) - self.max_failed)
+        # Last, since a hook may use this part. It gets a copy: the job may be retried.
+        call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
+
+    def _retry(self, job_id: int, keeps_order: bool) -> bool:
+        """:param keeps_order: False: the caller has recorded the order of the queue's failed jobs."""
+        job = self._jobs[job_id]
+        queue = self._queues[job.queue]
+        if job.key in queue.keys:
+            return False
+        self._remove(queue.failed, job_id, keeps_order)
+        self._txraft_undo.fields(job, "attempt", "due")
+        job.attempt, job.due = 0, self.elapsed
+        self._enqueue(job_id)
+        return True
+
+    def _drop(self, job_id: int, keeps_order: bool) -> None:
+        """Forget a failed job. See `_retry` for `keeps_order`."""
+        name = self._forget(job_id).queue
+        self._remove(self._queues[name].failed, job_id, keeps_order)
+        self._tidy(name)
+
+    def _drop_oldest(self, name: str, count: int) -> None:
+        failures = self._failures(name)
+        if count > 1:
+            self._txraft_undo.content(failures)
+        for oldest in [*islice(failures, max(0, count))]:
+            self._drop(oldest, keeps_order=count == 1)
+
+    def _forget(self, job_id: int) -> _Job[T]:
+        job = self._jobs[job_id]
+        self._remove(self._jobs, job_id)
+        self._discard(self._singles, job_id)
+        return job
+
+    # -- queues and idle workers
+
+    def _queue(self, name: str) -> _Queue:
+        if name not in self._queues:
+            if not self._queues and self.version >= 2:
+                self._has_roll_calls = True
+            self._txraft_undo.item(self._queues, name)
+            self._queues[name] = _Queue([], None, 0, {}, {}, [])
+        return self._queues[name]
+
+    def _list_as_idle(self, worker: str, name: str) -> None:
+        if worker in self._workers:
+            self._end_lease(self._workers[worker])
+        queue = self._queue(name)
+        if worker in queue.idle:
+            self._unlist(worker, queue)
+        self._txraft_undo.fields(queue, "idle")
+        queue.idle = [worker, *queue.idle[: MAX_IDLE - 1]]
+        if name in self._quiet:
+            self._remove(self._quiet, name)
+        self._tidy(name)
+
+    def _unlist(self, worker: str, queue: _Queue) -> None:
+        self._txraft_undo.content(queue.idle)
+        queue.idle.remove(worker)
 
     def _tidy(self, name: str) -> None:
-        """Set a queue's timer after a change. Forget the queue if it is empty."""
+        """Set a queue's timer after a change. Forget the queue if it has neither jobs nor workers."""
         queue = self._queues[name]
         alarm = queue.waiting[0][0] if queue.waiting and queue.waiting[0][0] > self.elapsed else None
+        is_kept = bool(queue.waiting or queue.running or queue.failed)
+        if not is_kept and queue.idle and self.version >= 2:
+            alarm = self._roll_call(name)
+            is_kept = alarm is not None
+        else:
+            is_kept = is_kept or bool(queue.idle)
+            if name in self._quiet:
+                self._remove(self._quiet, name)
         if alarm != queue.alarm:
-            if queue.alarm is not None:
-                timers.remove(self._alarms, (queue.alarm, name))
-            if alarm is not None:
-                timers.add(self._alarms, (alarm, name))
+            self._set_timer(self._alarms, name, queue.alarm, alarm)
+            self._txraft_undo.fields(queue, "alarm")
             queue.alarm = alarm
-        if not (queue.waiting or queue.running or queue.failed or queue.idle):
-            del self._queues[name]
+        if not is_kept:
+            self._remove(self._queues, name, keeps_order=True)
+
+    def _roll_call(self, name: str) -> timedelta | None:
+        """Return when the roll call of a queue without jobs begins or ends. None: it is over, and nobody has come."""
+        self._txraft_undo.item(self._quiet, name)
+        begin = self._quiet.setdefault(name, self.elapsed) + QUIET
+        if self.elapsed < begin + ROLL_CALL:
+            return begin if self.elapsed < begin else begin + ROLL_CALL
+        self._remove(self._quiet, name)
+        return None
+
+    # -- changes that a rollback can undo
+
+    def _set_timer(
+        self, among: list[tuple[timedelta, Any]], owner: object, old: timedelta | None, new: timedelta | None
+    ) -> None:
+        """Move a timer. None: there was none, or there shall be none."""
+        if old is not None:
+            self._txraft_undo.call(timers.add, among, (old, owner))
+            timers.remove(among, (old, owner))
+        if new is not None:
+            self._txraft_undo.call(timers.remove, among, (new, owner))
+            timers.add(among, (new, owner))
+
+    def _add(self, marked: set[int], job_id: int) -> None:
+        """Add a job that isn't in the set."""
+        self._txraft_undo.call(marked.remove, job_id)
+        marked.add(job_id)
+
+    def _discard(self, marked: set[int], job_id: int) -> None:
+        if job_id in marked:
+            self._txraft_undo.call(marked.add, job_id)
+            marked.remove(job_id)
+
+    def _remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
+        """
+        Remove an item of a dict.
+
+        :param keeps_order: whether a rollback must put it back in its place, which takes time in proportion to the
+            dict. None: only while that is quick, since nothing reads the order. All servers do the same.
+        """
+        undo = self._txraft_undo
+        if undo.depth:
+            if len(mapping) <= SMALL_INDEX if keeps_order is None else keeps_order:
+                undo.call(_insert, mapping, indexOf(mapping, key), key, mapping[key])
+            else:
+                undo.item(mapping, key)
+        del mapping[key]
+
+
+def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
+    """
+    Let a method of your machine learn that a job has failed for good, in the entry in which it does.
+
+        @on_failed("charges")
+        def give_up(self, job: Failed[int]) -> None:
+            self.orders[job.payload].state = "unpaid"
+
+    The method runs on each server, like a command. If it raises an exception, the servers log that, and the job has
+    still failed. It isn't called for a job that is cancelled or dropped.
+
+    :param part: the attribute that has the `Jobs`, or a path to it, such as "schedule.jobs".
+    :param queue: only for the jobs of this queue. None: for all.
+    :raises TypeError: `part` isn't a text. If the machine has no such part, no server starts with it.
+    """
+    if queue is not None:
+        require_text("queue", queue, may_be_empty=True)
+    return Hook("on_failed", Jobs, part, queue).mark
 
 
 def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:
@@ -586,12 +1030,9 @@ def _require_valid_claim(worker: str, lease: timedelta, queue: str) -> None:
     require_text("queue", queue, may_be_empty=True)
 
 
-def _count_due(heap: list[tuple[timedelta, int]], time: timedelta, most: int) -> int:
-    """Return how many jobs of a heap are due at this time, or `most` if there are more. Cost: that of the result."""
-    count, places = 0, [0]
-    while places and count < most:
-        place = places.pop()
-        if place < len(heap) and heap[place][0] <= time:
-            count += 1
-            places += 2 * place + 1, 2 * place + 2
-    return count
+def _insert(mapping: dict[Any, Any], place: int, key: object, value: object) -> None:
+    """Add an item to a dict, after `place` others."""
+    later = [*islice(mapping, place, None)]
+    mapping[key] = value
+    for each in later:
+        mapping[each] = mapping.pop(each)
