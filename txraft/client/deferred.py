@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
 from txraft.client.blocking import Twins
-from txraft.client.driver import Driver, Link, news_of, result_of
+from txraft.client.driver import Driver, Link, Start, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.net.tcp import tune, why_lost, why_not_connected, write_now
@@ -141,6 +141,13 @@ def caller_of(client: DeferredClient[Any]) -> LoopCaller:
     return LoopCaller(
         client._outcome, sleep, reactor.seconds, client._twins.twin, lambda: protocol.is_closed, is_asyncio=False
     )
+
+
+def send_encoded(client: DeferredClient[Any], start: Start, timeout_s: float) -> Deferred[bytes | Exception]:
+    """Make a call without the machine's class, as raftctl does. Fires with the outcome, or with the exception."""
+    outcomes: Deferred[bytes | Exception] = Deferred(lambda _: client._driver.give_up(call_id))
+    call_id = client._driver.send_encoded(start, outcomes.callback, timeout_s)
+    return outcomes
 
 
 def is_other_thread(reactor: Any) -> bool:

@@ -19,6 +19,8 @@ from txraft.typed.parts import layout_of, original
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
 
 OnOutcome = Callable[[bytes | Exception], None]
+Start = Callable[[ClientProtocol, float], int]
+"""Gets the protocol object and the time, begins a call there, and returns its id."""
 
 GROUP_CALLS = 128
 """After so many calls in one turn, they are sent. So the servers work on them while the client prepares the others."""
@@ -176,6 +178,14 @@ class Driver:
         if self._new_calls == GROUP_CALLS:
             # Callers get outcomes only after this turn. They may make further calls then.
             self._act()
+        return call_id
+
+    def send_encoded(self, start: Start, on_outcome: OnOutcome, timeout_s: float) -> int:
+        """Do the same as `call`, for a call that `start` begins as bytes."""
+        call_id = start(self.protocol, self.seconds())
+        self._waiting[call_id] = on_outcome
+        self._limits[call_id] = self._call_later(timeout_s, partial(self._end_late, call_id, timeout_s))
+        self._run_soon()
         return call_id
 
     def give_up(self, call_id: int) -> None:
