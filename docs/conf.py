@@ -37,6 +37,8 @@ NAVIGATION = {
         "start",
         "redis",
         "typed-machine",
+        "shell",
+        "json",
         "deploy",
         "clients",
         "locks",

@@ -210,8 +210,8 @@ def test_value_that_contains_itself_or_is_very_deep_comes_out_whole():
 def test_pieces_add_up_to_the_whole():
     value = {"a": {number: Point(number) for number in range(2500)}, "b": [*range(1001)], "c": {}, "d": 5}
     counts = []
-    assert b"".join(pieces(value, 2, counts.append)) == dumps(value)
-    assert sum(counts) == count_items(value, 2) == 3502
+    assert b"".join(pieces(value, counts.append)) == dumps(value)
+    assert sum(counts) == count_items(value) == 3502
 
 
 def test_keys_that_are_records_go_both_ways():

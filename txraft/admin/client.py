@@ -33,6 +33,7 @@ from txraft.admin.problems import (
     KINDS_BY_CODE,
     BadAnswer,
     BadRequest,
+    CallUnknown,
     Interrupted,
     Kind,
     NoAnswer,
@@ -83,6 +84,9 @@ Error codes after which a request is repeated.
 
 Repeating is safe even if the first attempt took effect, because each request names the wanted state of the cluster.
 """
+
+_NOT_HERE = {"not_leader", "quarantined", "stopped"}
+"""Error codes after which nothing was done, and another server may do it."""
 
 _PASSING = {*_RETRIED, "overloaded", "disk_full", "failed"}
 """Error codes after which a request for a lock may succeed a little later."""
@@ -302,6 +306,68 @@ class AdminClient:
             # The first attempt has removed this user.
             return answer
 
+    # -- the data of a typed machine
+
+    def methods(self) -> Deferred[Answer]:
+        """Fires with the commands and queries. See `Application.methods`."""
+        return Deferred.fromCoroutine(self._at_any("/v1/methods", {}))
+
+    def call(self, request: Answer, is_command: bool = True) -> Deferred[Answer]:
+        """Run a method, see `Application.call`. A command that may have run fails with "outcome_unknown"."""
+        return Deferred.fromCoroutine(self._at_any("/v1/call", request, is_once=is_command))
+
+    def watch(self, request: Answer, seen: str = "") -> Deferred[Answer]:
+        """Fires when the result of a query differs from the one with the digest `seen`. See `Application.watch`."""
+        return Deferred.fromCoroutine(self._until_changed(request | {"seen": seen}))
+
+    async def _until_changed(self, request: Answer) -> Answer:
+        while (answer := await self._at_any("/v1/watch", request))["result_json"] is None:
+            await deferLater(self._asker.clock, answer["pause_ms"] / 1000)
+        return answer
+
+    def state(self, path: Sequence[str], download: Download, show: Callable[[Answer], None]) -> Deferred[Answer]:
+        """Download the value at a path as JSON. `show` gets the server's progress. Also fails with `Interrupted`."""
+        return Deferred.fromCoroutine(self._at_any("/v1/state", {"path": [*path]}, download, show))
+
+    async def _at_any(
+        self,
+        path: str,
+        body: Answer,
+        download: Download | None = None,
+        show: Callable[[Answer], None] = lambda progress: None,
+        is_once: bool = False,
+    ) -> Answer:
+        """
+        Send a request that every member can answer. Try the others for `timeout_s` if that fails.
+
+        :param is_once: repeat the request only if it is certain that nothing was done.
+        """
+        clock, give_up_at = self._asker.clock, None
+        failures: dict[str, TxraftError] = {}
+        while True:
+            server = self.last_asked
+            try:
+                return await self._held_open(server, path, body, download, show)
+            except (NoAnswer, BadAnswer) as error:
+                if is_once:
+                    raise CallUnknown(error) from None
+                failures[server] = error
+            except (Unreachable, ErrorResponse) as error:
+                if isinstance(error, ErrorResponse) and error.code not in _NOT_HERE:
+                    raise
+                failures[server] = error
+            give_up_at = give_up_at or clock.seconds() + self._timeout_s
+            servers = [*filter(None, [_leader_in(failures[server])]), *self._known]
+            if untried := [each for each in servers if each not in failures]:
+                self.last_asked = untried[0]
+                continue
+            # A server that runs tells more than one that is down.
+            refusals = [each for each in failures.values() if isinstance(each, ErrorResponse)]
+            if not refusals or clock.seconds() >= give_up_at:
+                raise next(iter(refusals or failures.values()))
+            await deferLater(clock, PAUSE_S)
+            failures = {}
+
     # -- jobs and locks
 
     def jobs(self, count: int = 50) -> Deferred[Answer]:
@@ -510,11 +576,18 @@ class AdminClient:
             self._note(f"{said}. Asking {other}.")
         return other
 
-    async def _held_open(self, server: str, path: str, body: Answer, download: Download | None = None) -> Answer:
+    async def _held_open(
+        self,
+        server: str,
+        path: str,
+        body: Answer,
+        download: Download | None = None,
+        show: Callable[[Answer], None] | None = None,
+    ) -> Answer:
         """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
         answer = self._asker.ask(server, "POST", path, body, download=download)
         # A download has its own progress bar.
-        show = self._show_progress if download is None else lambda progress: None
+        show = show or (self._show_progress if download is None else lambda progress: None)
         watching = Deferred.fromCoroutine(self._watch(server, show))
         is_silent = False
 

@@ -15,6 +15,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
 from twisted.python.failure import Failure
 
+from txraft.admin.application import Application
 from txraft.admin.coordination import Coordination
 from txraft.admin.method_counts import MethodCounts
 from txraft.admin.problems import BadRequest
@@ -30,6 +31,7 @@ from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
 from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
+from txraft.node.forking import IForker
 from txraft.node.snapshots import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
@@ -68,6 +70,7 @@ class Operations:
         warnings: Callable[[], Sequence[str]] = tuple,
         certificate_end_s: Callable[[], float] | None = None,
         refused_names: Callable[[], Iterable[str]] = tuple,
+        forker: IForker | None = None,
     ) -> None:
         """
         :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
@@ -79,11 +82,13 @@ class Operations:
         :param warnings: returns sentences about this server that the node doesn't know.
         :param certificate_end_s: see `Metrics`.
         :param refused_names: returns the names in `refused.txt`.
+        :param forker: see `Application`.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
         self._certificate_end_s = certificate_end_s
+        self.application = Application(node, forker)
         self.coordination = Coordination(node)
         self.method_counts = MethodCounts(node)
         self._warnings = warnings
@@ -166,7 +171,8 @@ class Operations:
 
         - `catching_up`: new servers, as `CatchingUp`;
         - `snapshots`: snapshots that this server is sending, as `TransferStatus`;
-        - `hand_over_to`: the id of the next leader during a transfer, else None.
+        - `hand_over_to`: the id of the next leader during a transfer, else None;
+        - `showing`: see `Application.progress`.
         """
         status = self.node.status()
         sent = [transfer for transfer in status.snapshots.transfers if transfer.direction == "to"]
@@ -175,6 +181,7 @@ class Operations:
             "catching_up": [attrs.asdict(server) for server in status.catching_up],
             "snapshots": [attrs.asdict(transfer) for transfer in sent],
             "hand_over_to": status.transfer_to,
+            **self.application.progress(),
         }
 
     def log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Answer:

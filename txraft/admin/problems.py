@@ -16,6 +16,39 @@ class BadRequest(TxraftError):
     """The request is wrong on any server. Nothing was done. The message says which part is wrong, and why."""
 
 
+class BadArgument(BadRequest):
+    """The arguments don't fit the machine's method. `argument` is the name of the wrong one, or empty."""
+
+    def __init__(self, message: str, argument: str) -> None:
+        super().__init__(message)
+        self.argument = argument
+
+
+class NotTyped(BadRequest):
+    """The request is for a `txraft.Machine`, but the cluster has another kind of state machine."""
+
+
+class Raised(TxraftError):
+    """A command or query has run, and raised an `exception` with a `text`. `notes` name the lines that raised it."""
+
+    def __init__(self, message: str, exception: str, text: str, notes: list[str]) -> None:
+        super().__init__(message)
+        self.exception, self.text, self.notes = exception, text, notes
+
+
+class CallUnknown(errors.OutcomeUnknown):
+    """A command of the machine may have run. Unlike a change of the members, it can't safely be repeated."""
+
+    def __init__(self, cause: TxraftError) -> None:
+        super().__init__(getattr(cause, "index", 0), str(cause))
+        if isinstance(cause, errors.OutcomeUnknown):
+            self.args = cause.args
+
+
+class NotShown(TxraftError):
+    """A result or the state can't be turned into JSON. The message says why, and whether a command has run."""
+
+
 class Unauthorized(TxraftError):
     """The request has no operator's certificate, and no token or a wrong one."""
 
@@ -102,6 +135,8 @@ _NOTHING_DONE = "Nothing was done."
 NO_LEADER = "Nothing was done. Ask another server, or try again soon. If no server leads, `why` shows the reason."
 """The advice for `NotLeader` if no leader is known."""
 
+_MAY_HAVE_RUN = "The command may have run, or may still run, but only once. Look at the state before you repeat it."
+
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.
     errors.NotLeader: Kind("not_leader", 421, "NOT_LEADER", "Nothing was done. Ask the leader.", ("leader_id",)),
@@ -134,6 +169,12 @@ KINDS: dict[type[BaseException], Kind] = {
     errors.Stopped: Kind("stopped", 503, "ERROR", "Nothing was done. Ask another server."),
     errors.FatalError: Kind("failed", 500, "ERROR", "The server stops. Its log has the details."),
     BadRequest: Kind("bad_request", 400, "INVALID_SERVER", _NOTHING_DONE),
+    BadArgument: Kind("bad_argument", 400, "ERROR", _NOTHING_DONE, ("argument",)),
+    NotTyped: Kind("not_typed", 400, "ERROR", _NOTHING_DONE),
+    Raised: Kind(
+        "raised", 422, "ERROR", "What a command has changed before an exception stays.", ("exception", "text", "notes")
+    ),
+    NotShown: Kind("not_shown", 500, "ERROR", "A command is not run again."),
     Unauthorized: Kind(
         "unauthorized",
         401,
@@ -203,7 +244,9 @@ class Problem:
     @property
     def sentence(self) -> str:
         """What happened and what to do, for people."""
-        return f"{as_sentence(self.message)}. {self.kind.advice}"
+        # These begin with a name from the user's class.
+        text = self.message.rstrip(".") if self.code in ("bad_argument", "raised") else as_sentence(self.message)
+        return f"{text}{'' if text.endswith('?') else '.'} {self.kind.advice}"
 
     def as_json(self) -> dict[str, object]:
         """Return the error for programs. `leader_id` and `leader_admin_address` are None if they aren't known."""
@@ -232,4 +275,6 @@ def problem_of(error: BaseException) -> Problem:
             kind = attrs.evolve(kind, advice=NO_LEADER)
     elif isinstance(error, errors.Quarantined):
         facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
+    elif isinstance(error, CallUnknown):
+        kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
     return Problem(kind, message, facts)

@@ -18,6 +18,7 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
+from txraft.admin.application import CHILD_SILENCE_S
 from txraft.admin.operations import Operations
 from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
@@ -110,7 +111,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         transport = make_transport(config, rpc_port, reactor, tls)
         node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s)
         front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
-        operations = make_operations(plan, node, transport, tls, warnings)
+        operations = make_operations(plan, node, transport, tls, warnings, reactor)
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
         manholes = make_manholes(config, operations, reactor)
     except ConfigError as error:
@@ -179,7 +180,12 @@ def _hosts_of(service: Any) -> Iterator[str]:
 
 
 def make_operations(
-    plan: Plan, node: RaftNode, transport: PeerTransport, tls: Tls | None, warnings: Callable[[], Sequence[str]]
+    plan: Plan,
+    node: RaftNode,
+    transport: PeerTransport,
+    tls: Tls | None,
+    warnings: Callable[[], Sequence[str]],
+    reactor: Any,
 ) -> Operations:
     """Return what the admin HTTP and the manhole offer."""
     return Operations(
@@ -189,6 +195,7 @@ def make_operations(
         warnings=warnings,
         refused_names=lambda: tls.refused if tls is not None else (),
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
+        forker=Forker(reactor, CHILD_SILENCE_S) if hasattr(os, "fork") else None,
     )
 
 

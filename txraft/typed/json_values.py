@@ -12,9 +12,10 @@ import datetime as dt
 import enum
 import functools
 import math
+import re
 import reprlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from decimal import Decimal
 from fractions import Fraction
 from itertools import islice
@@ -64,22 +65,23 @@ def dumps(value: object) -> bytes:
         return b"".join(_tangled(value, "#", {}))
 
 
-def pieces(value: object, depth: int = 0, progress: Callable[[int], None] = lambda count: None) -> Iterator[bytes]:
+def pieces(value: object, progress: Callable[[int], None] = lambda count: None) -> Iterator[bytes]:
     """
     Yield the JSON of a large value in pieces.
 
-    :param depth: so many outer levels are taken apart in any case. Below them, only long containers are.
     :param progress: called with the number of items that have been written since the last call; see `count_items`.
     """
-    return _Pieces(progress).of(value, depth, "#")
+    return _Pieces(progress).of(value, _BATCH, "#")
 
 
-def count_items(value: object, depth: int = 0) -> int:
+def count_items(value: object, share: int = _BATCH) -> int:
     """Return the number to which the `progress` of `pieces` adds up."""
-    if not _is_taken_apart(value, depth):
+    if not _is_taken_apart(value, share):
         return 1
+    if isinstance(value, Sized) and len(value) > _BATCH:
+        return len(value)
     items = open_up(value)[1]
-    return len(items) if len(items) > _BATCH else sum(count_items(item, depth - 1) for item in items)
+    return sum(count_items(item, share // (len(items) + 1)) for item in items)
 
 
 def to_json(value: Any) -> Any:
@@ -141,15 +143,21 @@ def names_of(keys: Iterable[object]) -> list[str]:
 
 def name_of(key: object) -> str:
     """Return a key as a text: itself if it is a text in JSON, and else its JSON."""
+    if type(key) is int and key.bit_length() < 64:
+        return str(key)
     written = to_json(key) if is_scalar(key) else None
     return written if isinstance(written, str) else dumps(key).decode()
 
 
-def printable(text: str, keep: str = "") -> str:
+def printable(text: str, keep: str = "", only_ascii: bool = False) -> str:
     """Return a text with JSON's escapes for what a terminal wouldn't show as it is, except for what is in `keep`."""
-    if text.isprintable():
+    if text.isprintable() and not only_ascii:
         return text
-    return "".join(each if each.isprintable() or each in keep else _escape(each) for each in text)
+
+    def escape(found: re.Match[str]) -> str:
+        return "".join(each if each.isprintable() and not only_ascii else _escape(each) for each in found[0])
+
+    return re.sub(f"[^ -~{re.escape(keep)}]+", escape, text)
 
 
 def readable(data: bytes) -> str:
@@ -240,8 +248,9 @@ def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
 # -- large and tangled values
 
 
-def _is_taken_apart(value: Any, depth: int) -> bool:
-    return not is_scalar(value) and (depth > 0 or (hasattr(value, "__len__") and len(value) > _BATCH))
+def _is_taken_apart(value: Any, share: int) -> bool:
+    """The items of a container divide its `share`. So about `_BATCH` small containers are searched for long ones."""
+    return not is_scalar(value) and (share > 0 or (isinstance(value, Sized) and len(value) > _BATCH))
 
 
 class _Pieces:
@@ -250,8 +259,8 @@ class _Pieces:
         # Where each object was written first. Empty until a value has turned out to be tangled.
         self._places: dict[int, tuple[object, _Place]] = {}
 
-    def of(self, value: object, depth: int, place: _Place) -> Iterator[bytes]:
-        if not _is_taken_apart(value, depth):
+    def of(self, value: object, share: int, place: _Place) -> Iterator[bytes]:
+        if not _is_taken_apart(value, share):
             yield self._batch(None, [value], [place])
             return
         names, items = open_up(value)
@@ -265,7 +274,7 @@ class _Pieces:
                 yield self._batch(names and some, items[start : start + size], ((place, step) for step in some))
             else:
                 yield b"" if names is None else _encode(some[0]) + b":"
-                yield from self.of(items[start], depth - 1, (place, some[0]))
+                yield from self.of(items[start], share // (len(items) + 1), (place, some[0]))
         yield b"]" if names is None else b"}"
 
     def _batch(self, names: Sequence[str] | None, items: Sequence[Any], places: Iterable[_Place]) -> bytes:

@@ -21,6 +21,8 @@ COMMANDS = {
     "status": ("txraft.admin.cli.status", "show a server's role, term, log and snapshots"),
     "members": ("txraft.admin.cli.status", "list the leader and the other members"),
     "why": ("txraft.admin.cli.status", "list what blocks a server at this moment"),
+    "call": ("txraft.admin.cli.call", "run a command or query of your machine, or list them"),
+    "show": ("txraft.admin.cli.call", "print the state of your machine as JSON"),
     "bootstrap": ("txraft.admin.cli.membership", "begin a cluster without a missing server"),
     "add": ("txraft.admin.cli.membership", "add servers to the cluster"),
     "remove": ("txraft.admin.cli.membership", "remove servers from the cluster"),

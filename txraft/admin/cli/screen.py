@@ -14,18 +14,24 @@ from txraft.errors import TxraftError
 PROGRESS_LINE_EVERY_S = 5.0
 """Seconds between two progress lines if stderr isn't a terminal."""
 
+PIECE_CHARACTERS = 1 << 16
+
 BAR_WIDTH = 30
 BAR_EVERY_S = 0.1
 
 
 class ProgressBar:
     """
-    A progress bar for bytes. Prints nothing if `stream` isn't a terminal.
+    A progress bar. Prints nothing if `stream` isn't a terminal.
 
     :param total: the number of bytes in all.
+    :param unit: what is counted, if not bytes.
     """
 
-    def __init__(self, stream: TextIO, total: int, seconds: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, stream: TextIO, total: int, seconds: Callable[[], float] = time.monotonic, unit: str = ""
+    ) -> None:
+        self._unit = unit
         self._stream = stream
         self._total = total
         self.done = 0
@@ -45,7 +51,10 @@ class ProgressBar:
         part = min(1.0, self.done / self._total) if self._total else 1.0
         rate = self.done / max(now - self._started, 0.001) / (1 << 20)
         bar = f"{'#' * round(part * BAR_WIDTH):<{BAR_WIDTH}}"
-        self._stream.write(f"\r[{bar}] {part:4.0%} of {self._total / (1 << 20):.1f} MiB, {rate:.0f} MiB/s ")
+        whole = (
+            f"{self._total:,} {self._unit}" if self._unit else f"{self._total / (1 << 20):.1f} MiB, {rate:.0f} MiB/s"
+        )
+        self._stream.write(f"\r[{bar}] {part:4.0%} of {whole} ")
         self._stream.flush()
 
     def clear(self) -> None:
@@ -93,6 +102,7 @@ class Screen:
         self, out: TextIO, err: TextIO, is_json: bool = False, seconds: Callable[[], float] = time.monotonic
     ) -> None:
         self.progress = ProgressLine(err, err.isatty(), seconds)
+        self.is_terminal = out.isatty()
         self._out = out
         self._err = err
         self._is_json = is_json
@@ -109,9 +119,19 @@ class Screen:
         self.progress.end()
         print(tables.printable(text), file=self._out, flush=True)
 
-    def bar(self, total: int) -> ProgressBar:
-        """Return a progress bar for `total` bytes."""
-        return ProgressBar(self._err, total, self._seconds)
+    def json_text(self, text: str) -> None:
+        """Print JSON of any length. What the output can't encode, or a terminal wouldn't show, becomes an escape."""
+        from txraft.typed.json_values import printable
+
+        self.progress.end()
+        is_ascii = (self._out.encoding or "utf-8").lower().replace("-", "") != "utf8"
+        for start in range(0, len(text), PIECE_CHARACTERS):
+            self._out.write(printable(text[start : start + PIECE_CHARACTERS], "\n", is_ascii))
+        print(file=self._out, flush=True)
+
+    def bar(self, total: int, unit: str = "") -> ProgressBar:
+        """Return a progress bar for `total` bytes, or for another `unit`."""
+        return ProgressBar(self._err, total, self._seconds, unit)
 
     def say(self, sentence: str) -> None:
         """Print a note or an error on stderr."""

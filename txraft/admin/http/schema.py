@@ -7,7 +7,7 @@ tests check each answer against the document.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import attrs
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -123,6 +123,30 @@ class RemoveUser(Fields):
     last: bool = False
 
 
+class Call(Fields):
+    """An argument may be in any one of the four fields. docs/json.md says how JSON and texts have each type."""
+
+    method: Annotated[str, _about("a command or query, such as deposit or mails.put")]
+    arguments: Annotated[dict[str, Any], _about("values by name")] | UnsetType = UNSET
+    positional: Annotated[list[str], _about("the first arguments, as a person types them")] | UnsetType = UNSET
+    texts: Annotated[dict[str, str], _about("by name, as a person types them")] | UnsetType = UNSET
+    json_texts: Annotated[dict[str, str], _about("by name, each as a text of JSON")] | UnsetType = UNSET
+
+
+class Watch(Call):
+    seen: Annotated[str, _about("the digest in the last answer")] = ""
+    wait_ms: Annotated[int, Meta(ge=0, le=30_000), _about("how long to wait for another result")] = 10_000
+
+
+class StatePath(Fields):
+    path: Annotated[list[str], _about("attributes, fields, keys and indexes; none for the whole state")] = []
+
+
+class StateRange(StatePath):
+    offset: Annotated[int, Meta(ge=0, le=2**62)] = 0
+    count: Rows = 50
+
+
 class JobsPage(Fields):
     count: Annotated[Rows, _about("the most rows of each list")] = 50
 
@@ -215,6 +239,7 @@ class Entry(Fields):
     time_ms: Index
     bytes: Index
     payload: Annotated[str, _about("the first 4096 bytes as text; only with payloads=true")] | UnsetType = UNSET
+    call: Annotated[str, _about('a typed command, such as deposit("ann", 20); like payload')] | UnsetType = UNSET
 
 
 class Log(Fields):
@@ -225,11 +250,17 @@ class Log(Fields):
     entries: list[Entry]
 
 
+class Showing(Fields):
+    done: Index
+    total: Index
+
+
 class Progress(Fields):
     leader_id: str | None
     catching_up: list[CatchingUp]
     snapshots: list[TransferStatus]
     hand_over_to: str | None
+    showing: Annotated[Showing, _about("items of the state, while they are written for /v1/state")] | UnsetType = UNSET
 
 
 class PlannedServer(Fields):
@@ -379,6 +410,59 @@ class Counts(Fields):
     methods: Annotated[list[MethodCount], _about("those of the active version; empty without a typed machine")]
 
 
+class Parameter(Fields):
+    name: str
+    type: Annotated[str, _about("as in Python")]
+    is_keyword: Annotated[bool, _about("it can't be positional")]
+    default_json: Annotated[str | None, _about("the default as a text of JSON; null if the argument is required")]
+    schema: Annotated[dict[str, Any], _about("JSON Schema; it may refer to the $defs of this answer")]
+
+
+class Method(Fields):
+    name: Annotated[str, _about("with the path of its part, such as mails.put")]
+    part: Annotated[str, _about("that path; empty for the class's own methods")]
+    kind: Literal["command", "query"]
+    doc: str
+    signature: str
+    parameters: list[Parameter]
+    result_type: Annotated[str, _about("as in Python")]
+
+
+class Methods(Fields, rename={"definitions": "$defs"}):
+    name: Annotated[str, _about("that of the class")]
+    doc: str
+    version: Index
+    parts: Annotated[dict[str, str], _about("the class of each part, by path")]
+    methods: list[Method]
+    definitions: dict[str, Any]
+
+
+class Called(Fields):
+    result_json: Annotated[str, _about("the result as a text of JSON, so that no parser rounds its numbers")]
+
+
+class Watched(Fields):
+    result_json: Annotated[str | None, _about("as for a call; null if the result is still the same")]
+    digest: Annotated[str, _about("send it as seen in the next request")]
+    pause_ms: Annotated[int, _about("wait so long before you ask again; 0 unless very many callers wait")]
+
+
+class StateValue(Fields):
+    type: Annotated[str, _about("the name of its class")]
+    size: Annotated[int | None, _about("the number of its items; null for a value that has none, such as a text")]
+    preview: Annotated[str, _about("its JSON; three dots at the end mean that it is cut off")]
+
+
+class StateItem(StateValue):
+    key: Annotated[str, _about("add it to the path")]
+
+
+class StatePage(StateValue):
+    items: list[StateItem]
+    offset: Index
+    index: Annotated[Index, _about("the last entry that this state has")]
+
+
 class Failure(Fields):
     code: Code
     message: Annotated[str, _about("what went wrong")]
@@ -391,6 +475,10 @@ class Failure(Fields):
     bound: Annotated[str, _about("overloaded, command_too_large: the limit's key in raft.conf")] | UnsetType = UNSET
     limit: Annotated[int, _about("overloaded, command_too_large: the limit")] | UnsetType = UNSET
     size: Annotated[int, _about("command_too_large: size of the command in bytes")] | UnsetType = UNSET
+    argument: Annotated[str, _about("bad_argument: its name; empty if no single one is wrong")] | UnsetType = UNSET
+    exception: Annotated[str, _about("raised: the name of the exception's class")] | UnsetType = UNSET
+    text: Annotated[str, _about("raised: the exception's text")] | UnsetType = UNSET
+    notes: Annotated[list[str], _about("raised: its notes, and the lines that raised it")] | UnsetType = UNSET
     allowed: Annotated[list[str], _about("method_not_allowed: the methods that this path supports")] | UnsetType = UNSET
 
 

@@ -56,6 +56,9 @@ PIECE_BYTES = 1 << 18
 STALL_S = 60
 """The server cuts a download if the client reads nothing for this long, because the file can't be deleted meanwhile."""
 
+_FREQUENT = ("/v1/locks/acquire", "/v1/locks/renew", "/v1/methods", "/v1/watch")
+"""These are logged only if they fail. Each holder of a lock, each waiter and each watch asks every few seconds."""
+
 _log = Logger()
 
 
@@ -162,8 +165,7 @@ class AdminResource(Resource):
             # Without parameters, because they may be private data.
             path = request.path.decode("latin-1")[:80]
             code = response.code if isinstance(response, Response) else 200
-            # Each holder of a lock and each waiter asks every few seconds.
-            if code != 200 or path not in ("/v1/locks/acquire", "/v1/locks/renew"):
+            if code != 200 or path not in _FREQUENT:
                 _log.info("{client} asked for {path}: {code}", client=client, path=path, code=code)
         # If the client has disconnected, its request has still been carried out. Only the response is dropped.
         if isinstance(response, FileResponse):

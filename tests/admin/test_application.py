@@ -1,0 +1,300 @@
+"""`raftctl call` and `raftctl show`, and their routes, on simulated servers."""
+
+import dataclasses
+import datetime as dt
+import io
+import json
+import shlex
+from collections import defaultdict
+from typing import NamedTuple
+
+import pytest
+from twisted.internet.defer import Deferred, succeed
+
+from tests.support.admin_stub import SimulatedServers
+from tests.support.http import Admin, started
+from txraft import Machine, command, query
+from txraft.admin import application
+from txraft.admin.cli import connection, raftctl
+from txraft.admin.cli.screen import Screen
+from txraft.errors import ChildFailed
+from txraft.parts import Jobs
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.state_machine import TypedStateMachine
+
+TOKEN, MONITOR = b"0123456789abcdef-operator", b"0123456789abcdef-monitor"
+
+
+class Stay(NamedTuple):
+    room: int
+    length: dt.timedelta
+
+
+@dataclasses.dataclass
+class Guest:
+    name: str
+    stays: list[Stay]
+
+
+class Hotel(Machine):
+    """Rooms and money."""
+
+    balances: dict[str, int]
+    guests: dict[int, Guest]
+    mails: Jobs[str]
+
+    @command
+    def deposit(self, account: str, amount: int = 1) -> int:
+        """
+        Return the new balance.
+
+        Nothing is checked.
+        """
+        self.balances[account] = self.balances.get(account, 0) + amount
+        return self.balances[account]
+
+    @query
+    def balance(self, account: str) -> int:
+        return self.balances[account]
+
+    @query
+    def echo(self, text: str | None = "", data: bytes = b"") -> tuple[str | None, bytes]:
+        return text, data
+
+    @command
+    def fill(self, count: int) -> None:
+        self.guests = defaultdict(list, {n: Guest(f"é{n}", [Stay(n, dt.timedelta(days=1))]) for n in range(count)})
+
+    @query
+    def everybody(self) -> list[Guest]:
+        return [*self.guests.values()]
+
+
+class Site:
+    """Three servers. raftctl asks a follower first."""
+
+    def __init__(self, monkeypatch):
+        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(Hotel))
+        self.cluster.start()
+        for server in self.cluster.servers.values():
+            # Instead of the simulator's wrapper, which still gets all entries.
+            server.node.machine = server.machine
+        self.servers = SimulatedServers(self.cluster)
+        self.leader = self.cluster.elect()
+        self.cluster.run(1)
+        self.node, self.other = (node for node in self.cluster.running() if node is not self.leader)
+        self.addresses = [f"{self.node.settings.server_id}:29998"]
+        self.admin = Admin(self.cluster, self.node)
+        monkeypatch.setattr(connection, "run", self._run)
+
+    def _run(self, options, work):
+        screen, target = Screen(self.out, self.err, options.json), connection.Target(tuple(self.addresses))
+        return connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10)
+
+    def begin(self, line):
+        self.out, self.err = io.StringIO(), io.StringIO()
+        return raftctl.main(shlex.split(line)), self.out, self.err
+
+    def raftctl(self, line):
+        running, out, err = self.begin(line)
+        return self.servers.result(running, 60), out.getvalue().strip(), err.getvalue().strip()
+
+
+@pytest.fixture
+def site(monkeypatch):
+    return Site(monkeypatch)
+
+
+def test_words_mean_what_a_person_expects(site):
+    for line, result in [
+        ("deposit ann 20", "20"),
+        ("deposit amount=-5 account=ann", "15"),
+        ("deposit ann --timeout 5 -5", "10"),
+        ("deposit ann -1e1", "0"),
+        ("deposit 007 amount:=2", "2"),
+        ("balance 007", "2"),
+        (f"deposit big {10**30}", str(10**30)),
+        ("echo null YQ==", '["null", "YQ=="]'),
+        ("echo text:=null", '[null, ""]'),
+        ("echo text=a=b", '["a=b", ""]'),
+        ("echo -- --text=b", '["--text=b", ""]'),
+        ("echo '\x1b\x9bé'", '["\\u001b\\u009bé", ""]'),
+        ("mails.put hello delay=5m", "1"),
+    ]:
+        assert site.raftctl(f"call {line}") == (0, result, ""), line
+    assert site.raftctl("show balances") == (0, f'{{"ann": 0, "007": 2, "big": {10**30}}}', "")
+
+
+def test_mistakes_are_named_and_change_nothing(site):
+    before = site.leader.raft.log.last_index
+    for line, message in [
+        ("depsit ann", 'Hotel has no command or query "depsit"; did you mean deposit? Nothing was done.'),
+        ("put a", "did you mean mails.put?"),
+        ("deposit ann amuont=5", "did you mean amount"),
+        ("deposit ann five", 'amount: expected an integer, got "five". Nothing was done.'),
+        ("deposit", "account is missing, for deposit(account: str, amount: int = 1) -> int"),
+        ("deposit a 1 2", '"2" is one argument too many'),
+        ("deposit a account=b", "account is given twice"),
+        ("deposit a account:=1", '"account" is given twice'),
+        ("deposit a amount:=x", "amount: this isn't JSON"),
+        ("deposit a --watch", "only a query can be watched"),
+    ]:
+        status, out, err = site.raftctl(f"call {line}")
+        assert (status, out, message in err) == (2, "", True), (line, err)
+    assert site.leader.raft.log.last_index == before
+    status, _, err = site.raftctl("call balance bob")
+    assert (status, err.startswith("balance raised KeyError: 'bob'."), "test_application.py:" in err) == (1, True, True)
+    assert json.loads(site.raftctl("call balance bob --json")[1])["error"]["exception"] == "KeyError"
+
+
+def test_methods_are_listed_with_signatures_and_docstrings(site):
+    lines = [line.strip() for line in site.raftctl("call")[1].splitlines()]
+    assert lines[:6] == [
+        *("Hotel, version 1", "Rooms and money.", ""),
+        *("command deposit(account: str, amount: int = 1) -> int", "Return the new balance."),
+        "query   balance(account: str) -> int",
+    ]
+    assert "The part mails (Jobs)" in lines
+    assert "deposit" not in site.raftctl("call mails")[1]
+    assert site.raftctl("call deposit --help")[1].endswith("Nothing is checked.")
+    [account, amount] = site.admin.post("/v1/methods", {}).json["methods"][0]["parameters"]
+    assert (account["default_json"], amount["schema"]) == (None, {"type": "integer", "default": 1})
+
+
+def test_command_without_an_answer_is_not_repeated(site):
+    site.addresses.append(f"{site.other.settings.server_id}:29998")
+    site.servers.lose_answer_of = "/v1/call"
+    status, _, err = site.raftctl("call deposit ann 20")
+    assert (status, err.startswith("Outcome of a command unknown"), "Look at the state before" in err) == (1, True, True)
+    site.servers.lose_answer_of = "/v1/call"
+    assert site.raftctl("call balance ann") == (0, "20", "")
+
+
+def test_server_says_that_the_outcome_is_unknown(site):
+    admin, last = Admin(site.cluster, site.leader), site.leader.raft.log.last_index
+    asked = admin.begin(
+        "POST", "/v1/call", b'{"method": "fill", "arguments": {"count": 1}}', content_type="application/json"
+    )
+    assert site.cluster.run_until(lambda: site.leader.raft.log.last_index > last)
+    for node in (site.node, site.other):
+        site.cluster.crash(node.settings.server_id)
+    assert site.cluster.run_until(lambda: asked.is_answered, 60)
+    error = asked.answer.json["error"]
+    assert (asked.answer.code, error["code"], "may have run" in error["advice"]) == (504, "outcome_unknown", True)
+
+
+def test_watch_prints_each_change_and_goes_on_at_another_server(site):
+    site.raftctl("call deposit ann 1")
+    watching, out, _ = site.begin("call balance ann --watch")
+
+    def wait(seconds):
+        waited = Deferred()
+        site.cluster.clock.callLater(seconds, waited.callback, None)
+        site.servers.result(waited)
+
+    wait(12)
+    site.raftctl("call deposit bob 1")
+    site.raftctl("call deposit ann 1")
+    wait(1)
+    site.node.stopService()
+    site.addresses = [f"{site.other.settings.server_id}:29998"]
+    site.raftctl("call deposit ann 1")
+    wait(3)
+    watching.cancel()
+    assert (site.servers.result(watching), out.getvalue()) == (0, "1\n2\n3\n")
+
+
+def test_show_follows_a_path(site):
+    site.raftctl("call fill 3")
+    whole = json.loads(site.raftctl("show")[1])
+    assert ([*whole], whole["guests"]["2"]) == (["balances", "guests", "mails"], {"name": "é2", "stays": [[2, 86400]]})
+    assert site.raftctl("show guests 2 stays -1 room") == (0, "2", "")
+    assert site.raftctl("show mails._last_id") == site.raftctl("show mails _last_id") == (0, "0", "")
+    for path, message in [
+        ("gests", 'has no "gests"; did you mean guests?'),
+        ("guests 3", 'has no "3"; there is 0, 1, 2'),
+        ("guests 2 stays 1", "use an index from 0 to 0"),
+        ("guests 2 name x", "guests 2 name is a single str"),
+        ("balances ann", "it is empty"),
+    ]:
+        status, out, err = site.raftctl(f"show {path}")
+        assert (status, out, message.lower() in err.lower()) == (1, "", True), err
+
+
+class Forker:
+    def __init__(self):
+        self.jobs = 0
+
+    def run(self, job):
+        self.jobs += 1
+        return succeed(job(lambda: None))
+
+
+def test_only_large_work_is_left_to_a_child(site):
+    site.raftctl("call fill 3000")
+    forker = site.admin.operations.application._forker = Forker()
+    page = site.admin.post("/v1/state/page", {"path": ["guests"], "offset": 2999}).json
+    preview = '{"name": "é2999", "stays": [[2999, 86400]]}'
+    assert (page["size"], page["items"]) == (3000, [{"key": "2999", "type": "Guest", "size": 2, "preview": preview}])
+    root = site.admin.post("/v1/state/page", {}).json
+    assert [(each["key"], each["type"]) for each in root["items"]][::2] == [("balances", "dict"), ("mails", "Jobs")]
+    assert len(root["items"][1]["preview"]) == 203
+    assert site.admin.post("/v1/state", {"path": ["guests", "7", "name"]}).json == "é7"
+    assert site.admin.post("/v1/state", {"path": ["guests", "x"]}).code == 404
+    assert (forker.jobs, len(site.node.machine.machine.guests)) == (0, 3000)
+    assert len(site.admin.post("/v1/state", {}).json["guests"]) == 3000
+    assert len(json.loads(site.admin.post("/v1/call", {"method": "everybody"}).json["result_json"])) == 3000
+    assert forker.jobs == 2
+
+    def die(job):
+        raise ChildFailed("signal 9")
+
+    forker.run = die
+    assert "signal 9" in site.admin.post("/v1/state", {}).json["error"]["message"]
+
+
+def test_long_json_is_read_in_pieces():
+    value = ["a" * 100_000, *range(5000)]
+    file = application.JsonFile(application._packed(value, [0, 0], lambda count: None))
+    data = b""
+    while piece := file.read(len(data), 999).result:
+        assert len(piece) <= 999
+        data += piece
+    assert (json.loads(data), len(data)) == (value, file.size)
+
+
+def test_state_of_a_follower_that_is_behind_has_all_acknowledged_writes(site):
+    method = {"method": "deposit", "positional": ["ann"]}
+    for count in (1, 2):
+        Admin(site.cluster, site.leader).post("/v1/call", method)
+        assert site.node.raft.applied_index < site.leader.raft.applied_index
+        assert site.admin.post("/v1/state", {"path": ["balances"]}).json == {"ann": count}
+
+
+REQUESTS = {
+    "/v1/methods": {},
+    "/v1/call": {"method": "echo"},
+    "/v1/watch": {"method": "echo"},
+    "/v1/state": {},
+    "/v1/state/page": {},
+}
+
+
+@pytest.mark.parametrize("flag", ["is_quarantined", "is_on_standby"])
+def test_monitor_gets_nothing_and_unfit_server_gives_nothing(site, flag):
+    admin = Admin(site.cluster, site.node, token=TOKEN, monitor_token=MONITOR)
+
+    def codes(token):
+        return {admin.post(*each, authorization=f"Bearer {token.decode()}").code for each in REQUESTS.items()}
+
+    assert (codes(TOKEN), codes(MONITOR)) == ({200}, {403})
+    for path, body in REQUESTS.items():
+        setattr(site.node._server, flag, True)
+        assert site.admin.post(path, body).code == 503, path
+
+
+def test_other_state_machines_get_a_clear_answer():
+    _, admin = started(size=1)
+    for path, body in REQUESTS.items():
+        error = admin.post(path, body).json["error"]
+        assert (error["code"], "is no txraft.Machine" in error["message"]) == ("not_typed", True)

@@ -1,0 +1,323 @@
+"""
+What operators can do with the data of a typed machine: list its methods, call them, and look at its state.
+
+Every server can do all of it. Work that grows with the data is done by a forked child, which sees the state as it was
+at the fork. So the answer is consistent, and the server goes on sending heartbeats.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import mmap
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredLock, succeed
+
+from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
+from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
+from txraft.interfaces import IMachineWithParts
+from txraft.node import RaftNode
+from txraft.node.forking import IForker
+
+if TYPE_CHECKING:
+    from txraft.typed.description import MethodInfo
+    from txraft.typed.json_state import Spend
+
+Answer = dict[str, Any]
+
+INLINE_VALUES = 10_000
+"""A job with more values than this is left to a child."""
+
+INLINE_BYTES = 64 << 10
+"""The same for the conversion of a result with more bytes."""
+
+CHILD_SILENCE_S = 60
+"""A child that makes no progress for so long is killed. It sorts a set, for example, in one step."""
+
+MAX_WATCHES = 50
+"""The most requests that wait for a new result here. Further callers poll, so connections stay free."""
+
+
+class _TooLarge(BaseException):
+    """Ends a job on the reactor's thread."""
+
+
+class Application:
+    """
+    The typed machine of one server. The coroutines fail like `RaftNode.read`, or with `NotTyped`.
+
+    Only a server with such a machine imports `txraft.typed`.
+    """
+
+    def __init__(self, node: RaftNode, forker: IForker | None) -> None:
+        """:param forker: None: this process does all the work."""
+        self._node, self._forker = node, forker
+        self._watches = 0
+        # A child may need as much memory as the server, so there is only one.
+        self._child = DeferredLock()
+        self._written: memoryview | None = None
+
+    async def _replica(self) -> Any:
+        """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
+        if not IMachineWithParts.providedBy(self._node.machine):
+            name = self._node.status().machine.name
+            advice = "redis-cli on its client_port, with SCAN and GET" if name == "kv" else "its own client"
+            raise NotTyped(
+                f"the state machine {name} is no txraft.Machine, so it has no methods to call, and no state to show "
+                f"as JSON; use {advice}"
+            )
+        await self._node.read_many(())
+        return self._node.machine
+
+    # -- methods
+
+    async def methods(self) -> Answer:
+        """Return the `name`, `doc`, `version`, `parts` and `methods` of the active class. See `schema.Methods`."""
+        replica = await self._replica()
+        from txraft.typed.description import describe_machine
+        from txraft.typed.json_schemas import Schemas
+
+        about, schemas = describe_machine(replica), Schemas()
+        methods = [_described(method, schemas) for method in about.methods.values()]
+        head = {name: getattr(about, name) for name in ("name", "doc", "version", "parts")}
+        return head | {"methods": methods, "$defs": schemas.components}
+
+    async def call(self, **request: Any) -> Answer:
+        """
+        Run a command at most once, or a query. Return its `result_json`. See `schema.Call` for the request.
+
+        Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `RaftNode.propose`.
+        """
+        method, call = await self._prepare(**request)
+        try:
+            outcome = await (self._node.propose if method.is_command else self._node.read)(call)
+        except OutcomeUnknown as error:
+            raise CallUnknown(error) from None
+        return {"result_json": await self._result(method, outcome)}
+
+    async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Answer:
+        """
+        Return a query's `result_json` and its `digest`, as soon as that differs from `seen`. Fails like `call`.
+
+        After `wait_ms`, the result is None. The caller then waits for `pause_ms`, and asks again.
+        """
+        method, call = await self._prepare(**request)
+        if method.is_command:
+            raise BadRequest(f"{method.name} is a command; only a query can be watched")
+
+        def is_news(outcome: Any) -> bool:
+            return _digest(outcome) != seen
+
+        outcome = await self._node.read(call)
+        if not is_news(outcome):
+            if self._watches >= MAX_WATCHES:
+                return {"result_json": None, "digest": seen, "pause_ms": min(wait_ms, 1000)}
+            self._watches += 1
+            try:
+                outcome = await self._node.watches.wait_at_most(wait_ms / 1000, call, is_news)
+            finally:
+                self._watches -= 1
+        if outcome is None:
+            return {"result_json": None, "digest": seen, "pause_ms": 0}
+        return {"result_json": await self._result(method, outcome), "digest": _digest(outcome), "pause_ms": 0}
+
+    async def _prepare(
+        self,
+        method: str,
+        arguments: Mapping[str, Any] = {},
+        positional: Sequence[str] = (),
+        texts: Mapping[str, str] = {},
+        json_texts: Mapping[str, str] = {},
+    ) -> tuple[MethodInfo, bytes]:
+        replica = await self._replica()
+        from txraft.typed.description import UnknownMethod, describe_machine, quoted
+        from txraft.typed.json_calls import WrongArguments, arguments_from_texts, call_from_json
+
+        try:
+            found = describe_machine(replica).method(method)
+            values = arguments_from_texts(found, texts.items(), positional, by_hand=True)
+            for name, value in [*arguments.items(), *map(_parsed, json_texts.items())]:
+                if name in values:
+                    raise BadArgument(f"{quoted(name)} is given twice", name)
+                values[name] = value
+            return found, call_from_json(found, values)
+        except UnknownMethod as error:
+            raise NotFound(str(error)) from None
+        except WrongArguments as error:
+            raise BadArgument(str(error), error.argument) from None
+
+    async def _result(self, method: MethodInfo, outcome: bytes) -> str:
+        from txraft.typed.json_calls import MethodRaised, WrongResult, result_as_json
+        from txraft.typed.json_values import readable
+
+        ran = "Its changes stay." if method.is_command else "Nothing was changed."
+        try:
+            if self._forker is None or len(outcome) <= INLINE_BYTES or outcome[:1] != b"=":
+                return readable(result_as_json(method, outcome))
+            job = self._forker.run
+            text = await self._child.run(job, lambda _: readable(result_as_json(method, outcome)).encode())
+            return (text or b"").decode()
+        except MethodRaised as error:
+            raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes) from None
+        except (WrongResult, ChildFailed) as error:
+            raise NotShown(f"{method.name} has run, but its result can't be shown: {error}. {ran}") from None
+        except UpgradePending as error:
+            raise BadRequest(f"{error}. Repeat the call when all servers have the new class") from None
+
+    # -- the state
+
+    async def page(self, path: Sequence[str] = (), offset: int = 0, count: int = 50) -> Answer:
+        """Return some items of the value at a path. See `schema.StatePage`. Also fails with `NotFound`."""
+
+        def job(value: Any, spend: Spend) -> bytes:
+            from txraft.typed.json_state import page_of
+
+            assert self._node.raft is not None
+            page = page_of(value, offset, count, spend)
+            return msgspec.json.encode(page | {"offset": offset, "index": self._node.raft.applied_index})
+
+        return dict(msgspec.json.decode(await self._look(path, job, job)))
+
+    async def state(self, path: Sequence[str] = ()) -> JsonFile:
+        """Return the value at a path as JSON. Also fails with `NotFound`."""
+
+        def if_small(value: Any, spend: Spend) -> bytes:
+            from txraft.typed.json_state import weigh
+
+            weigh(value, spend)
+            return _packed(value, memoryview(bytearray(16)).cast("Q"), lambda count: None)
+
+        def in_child(value: Any, spend: Spend) -> bytes:
+            assert self._written is not None
+            return _packed(value, self._written, spend)
+
+        return JsonFile(await self._look(path, if_small, in_child))
+
+    def progress(self) -> Answer:
+        """Return `showing`, with the items that are `done` and their `total`, while a child writes the state."""
+        written = self._written
+        return {"showing": {"done": written[0], "total": written[1]}} if written is not None and written[1] else {}
+
+    async def _look(
+        self, path: Sequence[str], inline: Callable[[Any, Spend], bytes], in_child: Callable[[Any, Spend], bytes]
+    ) -> bytes:
+        """Return what a job makes of the value at a path. `in_child` replaces it if it is too much work."""
+        replica = await self._replica()
+        from txraft.typed.json_state import NoSuchPath, find, state_tree
+
+        def run(job: Callable[[Any, Spend], bytes], spend: Spend) -> bytes:
+            try:
+                return job(find(state_tree(replica), path, spend), spend) + b"="
+            except NoSuchPath as error:
+                return f"{error}!".encode()
+
+        try:
+            data = run(inline, _limit(INLINE_VALUES))
+        except _TooLarge:
+            data = await self._child.run(self._in_child, lambda alive: run(in_child, lambda count: alive()))
+        if data.endswith(b"!"):
+            raise NotFound(data[:-1].decode())
+        return data[:-1]
+
+    async def _in_child(self, job: Callable[[Callable[[], None]], bytes]) -> bytes:
+        # The server may have been quarantined while this job has waited for another one.
+        await self._replica()
+        self._written = memoryview(mmap.mmap(-1, 16)).cast("Q")  # The child shares this memory.
+        try:
+            return job(lambda: None) if self._forker is None else await self._forker.run(job) or b""
+        except ChildFailed as error:
+            raise NotShown(f"the child process that reads the state has failed: {error}") from None
+        finally:
+            self._written = None
+
+
+class JsonFile:
+    """JSON that is kept compressed until it is read, from its beginning to its end. See `FileResponse`."""
+
+    def __init__(self, packed: bytes) -> None:
+        self.size = int.from_bytes(packed[-8:])
+        self._packed = memoryview(packed)[:-8]
+        self._unpack = zlib.decompressobj()
+
+    def read(self, offset: int, length: int) -> Deferred[bytes]:
+        """Fire with the next bytes, at most `length`."""
+        data = b""
+        while not data and not self._unpack.eof:
+            # In slices, since zlib copies what it hasn't used.
+            more = self._unpack.unconsumed_tail
+            if not more:
+                more, self._packed = bytes(self._packed[:length]), self._packed[length:]
+            data = self._unpack.decompress(more, length)
+        return succeed(data)
+
+    def close(self) -> Deferred[None]:
+        """Free the memory."""
+        self._packed = memoryview(b"")
+        return succeed(None)
+
+
+def _packed(value: object, written: memoryview, spend: Spend) -> bytes:
+    """Return the content of a `JsonFile`. `written` gets the items that are done, and their total."""
+    from txraft.typed.json_values import count_items, pieces
+
+    def note(count: int) -> None:
+        written[0] += count
+        spend(count)
+
+    written[1] = count_items(value)
+    pack, packed, size = zlib.compressobj(1), bytearray(), 0
+    for piece in pieces(value, note):
+        packed += pack.compress(piece)
+        size += len(piece)
+    return b"".join([packed, pack.flush(), size.to_bytes(8)])
+
+
+def _limit(values: int) -> Spend:
+    left = values
+
+    def spend(count: int) -> None:
+        nonlocal left
+        left -= count
+        if left < 0:
+            raise _TooLarge
+
+    return spend
+
+
+def _parsed(argument: tuple[str, str]) -> tuple[str, Any]:
+    from txraft.typed.json_values import loads, printable
+
+    name, text = argument
+    try:
+        return name, loads(text)
+    except ValueError as error:
+        raise BadArgument(f"{printable(name[:80])}: this isn't JSON: {error}", name) from None
+
+
+def _digest(outcome: bytes) -> str:
+    return hashlib.blake2b(outcome, digest_size=16).hexdigest()
+
+
+def _described(method: MethodInfo, schemas: Any) -> Answer:
+    from txraft.typed.description import type_text
+    from txraft.typed.json_values import dumps, readable
+
+    parameters = [
+        {
+            "name": each.name,
+            "type": each.type_text,
+            "is_keyword": each.is_keyword,
+            "default_json": None if each.is_required else readable(dumps(each.default)),
+            "schema": schemas.parameter(each),
+        }
+        for each in method.parameters
+    ]
+    return {
+        **{name: getattr(method, name) for name in ("name", "part", "doc", "signature")},
+        "kind": "command" if method.is_command else "query",
+        "parameters": parameters,
+        "result_type": type_text(method.result),
+    }

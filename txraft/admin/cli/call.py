@@ -1,0 +1,240 @@
+"""`raftctl call` and `raftctl show`: call the methods of a typed machine, and print its state."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import CancelledError
+
+from txraft.admin.cli import connection
+from txraft.admin.cli.screen import ProgressBar, Screen
+from txraft.admin.client import AdminClient, Answer, ErrorResponse, problem_in
+from txraft.admin.problems import BadArgument, CallUnknown, NotFound
+from txraft.errors import TxraftError
+from txraft.typed.description import quoted, suggestion
+from txraft.typed.json_values import printable
+
+_NAMED = re.compile(r"([^\W\d]\w*)(:?=)(.*)", re.DOTALL)
+_NEGATIVE = re.compile(r"-\.?[0-9]")
+_MASK = "\0"
+"""Hides a word from argparse. No command line can have this character."""
+
+
+def add_call_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s [options] [METHOD [VALUE ...] [NAME=VALUE ...]]"
+    parser.description = (
+        "Run a command or a query of the cluster's typed machine, and print the result as JSON. A command runs at most "
+        "once. Without METHOD, list the methods. The parameter's type decides what a VALUE means; write lists, dicts "
+        "and records as JSON. NAME:=JSON is always JSON. After `--`, each word is a VALUE."
+    )
+    parser.epilog = "Examples: raftctl call deposit ann 20; raftctl call mails.put hello delay=5m"
+    parser.add_argument(
+        "words", nargs="*", metavar="METHOD", help="a method and its arguments; with --help, its whole docstring"
+    )
+    parser.add_argument("--watch", action="store_true", help="print a query's result again whenever it changes")
+    connection.add_arguments(parser)
+
+
+def add_show_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Print the state of the cluster's typed machine as JSON. It is the state after one entry of the log, and has "
+        "every write that was acknowledged before."
+    )
+    parser.epilog = "Example: raftctl show guests 2 name"
+    parser.add_argument(
+        "words", nargs="*", metavar="STEP", help="print only what this path names: attributes, keys, indexes, fields"
+    )
+    connection.add_arguments(parser)
+
+
+def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+    """Parse raftctl's command line. argparse alone would refuse `-5m`, and words after an option."""
+    end = words.index("--") if "--" in words else len(words)
+    masked = [_MASK + word if _NEGATIVE.match(word) else word for word in words[:end]]
+    plain = [word for word in masked if word not in ("-h", "--help")]
+    options, rest = parser.parse_known_args(plain)
+    options.explains, options.literal = plain != masked, [*words[end + 1 :]]
+    if options.explains and not (options.run is call and options.words + rest):
+        parser.parse_known_args(masked)
+    for word in rest:
+        if word.startswith("-") and word != "-" and " " not in word:
+            named = "an argument as NAME=VALUE, and " if options.run is call else ""
+            parser.error(f"unknown option {word}; write {named}a text that begins with a hyphen after `--`")
+    options.words = [word.removeprefix(_MASK) for word in (*options.words, *rest)]
+    return options
+
+
+@contextlib.contextmanager
+def _needing_0_4() -> Iterator[None]:
+    try:
+        yield
+    except ErrorResponse as error:
+        if error.code == "not_found" and str(error).startswith("unknown path"):
+            raise NotFound("this command needs txraft 0.4 on the server; upgrade it") from None
+        raise
+
+
+def _print(screen: Screen, data: bytes | bytearray, may_indent: bool = True) -> None:
+    """Print JSON on one line. On a terminal, indent what doesn't fit."""
+    with contextlib.suppress(RecursionError, msgspec.DecodeError):
+        is_long = may_indent and screen.is_terminal and len(data) > shutil.get_terminal_size().columns * 0.8
+        data = msgspec.json.format(data, indent=2 if is_long else 0)
+    screen.json_text(data.decode(errors="replace"))
+
+
+# -- call
+
+
+def call(options: argparse.Namespace) -> int:
+    """Run `raftctl call`. Return the exit status: 2 for a wrong name or argument."""
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        try:
+            with _needing_0_4():
+                return await _call(client, screen, options)
+        except TxraftError as error:
+            problem = problem_in(error)
+            if problem.code not in ("bad_argument", "raised"):
+                raise
+            screen.failed(error)
+            notes: Any = problem.facts.get("notes", ())
+            for note in notes:
+                screen.say(note)
+            return 1 if problem.code == "raised" else 2
+
+    return connection.run(options, work)
+
+
+async def _call(client: AdminClient, screen: Screen, options: argparse.Namespace) -> int:
+    about = await client.methods()
+    words, literal = (options.words, options.literal) if options.words else (options.literal[:1], options.literal[1:])
+    methods = {each["name"]: each for each in about["methods"]}
+    name = words[0] if words else ""
+    if not name or (name in about["parts"] and len(words) == 1):
+        listed = [each for each in about["methods"] if not name or f"{each['part']}.".startswith(f"{name}.")]
+        screen.answer(about | {"methods": listed}, [*map(printable, _listing(about, listed, name))])
+        return 0
+    if name not in methods:
+        raise BadArgument(f"{about['name']} has no command or query {quoted(name)}{suggestion(name, methods)}", "")
+    method = methods[name]
+    if options.explains:
+        screen.answer(method, [*map(printable, [f"{method['kind']} {method['signature']}", *_indented(method["doc"])])])
+        return 0
+    request = _request(method, words[1:], literal)
+    if options.watch:
+        return await _watch(client, screen, method, request)
+    try:
+        answer = await client.call(request, method["kind"] == "command")
+    except CancelledError:
+        if method["kind"] == "command":
+            raise CallUnknown(TxraftError("interrupted")) from None
+        return 1
+    _print(screen, answer["result_json"].encode())
+    return 0
+
+
+def _request(method: Answer, words: Sequence[str], literal: Sequence[str]) -> Answer:
+    """Return the body for `/v1/call`. The server reads the texts, since it has the types."""
+    names = [each["name"] for each in method["parameters"]]
+    request: Answer = {"method": method["name"], "positional": [], "texts": {}, "json_texts": {}}
+    for word in words:
+        found = _NAMED.fullmatch(word)
+        # Base64 ends with "=".
+        if found is None or (found[1] not in names and not found[3].strip("=")):
+            request["positional"].append(word)
+            continue
+        name, sign, text = found.groups()
+        if name not in names:
+            why = f"{method['name']} has no parameter {quoted(name)} (a value with = must follow `--`)"
+            raise BadArgument(why + suggestion(name, names), name)
+        if name in request["texts"] or name in request["json_texts"]:
+            raise BadArgument(f"{name} is given twice", name)
+        request["texts" if sign == "=" else "json_texts"][name] = text
+    request["positional"] += literal
+    return request
+
+
+async def _watch(client: AdminClient, screen: Screen, method: Answer, request: Answer) -> int:
+    if method["kind"] == "command":
+        raise BadArgument(f"{method['name']} is a command; only a query can be watched", "")
+    seen = ""
+    with contextlib.suppress(CancelledError):
+        while True:
+            answer = await client.watch(request, seen)
+            seen = answer["digest"]
+            _print(screen, answer["result_json"].encode(), may_indent=False)
+    return 0
+
+
+def _listing(about: Answer, methods: Sequence[Answer], part: str) -> Iterator[str]:
+    if not part:
+        yield f"{about['name']}, version {about['version']}"
+        yield from _indented(about["doc"].partition("\n\n")[0])
+    for number, method in enumerate(methods):
+        if not number or method["part"] != methods[number - 1]["part"]:
+            yield from [""] if number or not part else []
+            yield from [f"The part {method['part']} ({about['parts'][method['part']]})"] if method["part"] else []
+        yield f"{method['kind']:7} {method['signature']}"
+        yield from _indented(method["doc"].partition("\n\n")[0])
+
+
+def _indented(doc: str) -> list[str]:
+    return [f"{'':10}{line}".rstrip() for line in doc.splitlines()]
+
+
+# -- show
+
+
+def show(options: argparse.Namespace) -> int:
+    """Run `raftctl show`. It prints nothing before all has arrived. Return the exit status."""
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        download = _Download(screen)
+        try:
+            with _needing_0_4():
+                await client.state([*options.words, *options.literal], download, download.show)
+        except CancelledError:
+            return 1
+        finally:
+            download.clear()
+        _print(screen, download.data)
+        return 0
+
+    return connection.run(options, work)
+
+
+class _Download:
+    """Keeps the state in memory, and draws a bar: first for the server's work, then for a long transfer."""
+
+    def __init__(self, screen: Screen) -> None:
+        self.data = bytearray()
+        self.received = 0
+        self.size: int | None = None
+        self._screen = screen
+        self._bar: ProgressBar | None = None
+
+    def show(self, progress: Answer) -> None:
+        if self.size is None and (showing := progress.get("showing")):
+            self._bar = self._bar or self._screen.bar(showing["total"], "items")
+            self._bar.add(showing["done"] - self._bar.done)
+
+    def begin(self, size: int) -> None:
+        self.clear()
+        self.data, self.received, self.size = bytearray(), 0, size
+        self._bar = self._screen.bar(size) if size > 1 << 20 else None
+
+    def write(self, data: bytes) -> None:
+        self.data += data
+        self.received += len(data)
+        if self._bar is not None:
+            self._bar.add(len(data))
+
+    def clear(self) -> None:
+        if self._bar is not None:
+            self._bar.clear()
