@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from txraft import Machine, command, helper, query
 from txraft.errors import LockLost
-from txraft.parts import timers
+from txraft.parts import changes, timers
 from txraft.parts.arguments import (
     LEASE,
     MAX_ROWS,
@@ -187,14 +187,16 @@ class Locks(Machine):
         """
         _require_valid(name, lease, owner, count)
         require_text("claim", claim)
-        lock = self._locks.setdefault(name, _Lock(count, {}, {}))
+        if name not in self._locks:
+            changes.put(self, self._locks, name, _Lock(count, {}, {}))
+        lock = self._locks[name]
         if lock.count != count:
             raise ValueError(f"count is {count}, but the lock {name!r} is in use with count={lock.count}; use the same")
         if claim not in lock.holders and claim not in lock.waiters:
             if not wait and len(lock.holders) == count:
                 return None
-            lock.waiters[claim] = _Lease(owner, 0, self.elapsed)
-            timers.add(self._ends, (self.elapsed, name, claim))
+            changes.put(self, lock.waiters, claim, _Lease(owner, 0, self.elapsed))
+            changes.add_timer(self, self._ends, (self.elapsed, name, claim))
             self._pass_on(name)
         if claim in lock.waiters:
             self._extend(name, claim, lock.waiters[claim], min(lease, PLACE))
@@ -249,10 +251,10 @@ class Locks(Machine):
             if claim == (last.claim or self._runs.get(name, ("",))[0]):
                 return True
         if last is None or self.now >= due - period // 10:
-            self._turns[name] = _Turn(claim, self.now, due + period)
+            changes.put(self, self._turns, name, _Turn(claim, self.now, due + period))
         elif not last.claim:
             # The period keeps its end. Else a retry at noon would cost the next night its run.
-            self._turns[name] = replace(last, claim=claim)
+            changes.assign(self, last, "claim", claim)
         else:
             return False
         if self.version >= 2:
@@ -273,9 +275,10 @@ class Locks(Machine):
         run = self._runs[name][1]
         if run.ended is None:
             succeeded = self.now if status == 0 else run.succeeded
-            self._runs[name] = claim, replace(run, ended=self.now, status=status, succeeded=succeeded)
+            run = replace(run, ended=self.now, status=status, succeeded=succeeded)
+            changes.put(self, self._runs, name, (claim, run))
             if give_back and name in self._turns:
-                self._turns[name] = replace(self._turns[name], claim="")
+                changes.assign(self, self._turns[name], "claim", "")
         return True
 
     @query
@@ -371,41 +374,43 @@ class Locks(Machine):
     def _forget_turns(self) -> None:
         """Look at two turns for each one that is added, so that names of the past are forgotten without a timer."""
         for name in [*islice(self._turns, 2)]:
-            if (turn := self._turns.pop(name)).due > self.now:
-                self._turns[name] = turn
+            if (turn := changes.pop(self, self._turns, name)).due > self.now:
+                changes.put(self, self._turns, name, turn)
 
     def _begin_run(self, name: str, period: timedelta, claim: str, owner: str) -> None:
-        succeeded = self._runs.pop(name)[1].succeeded if name in self._runs else None
-        self._runs[name] = claim, Run(name, owner, period, self.now, None, None, succeeded)
+        succeeded = changes.pop(self, self._runs, name)[1].succeeded if name in self._runs else None
+        changes.put(self, self._runs, name, (claim, Run(name, owner, period, self.now, None, None, succeeded)))
         if len(self._runs) > MAX_RUNS:
-            del self._runs[next(iter(self._runs))]
+            changes.pop(self, self._runs, next(iter(self._runs)))
 
     def _holders(self, name: str) -> dict[str, _Lease]:
         return self._locks[name].holders if name in self._locks else {}
 
     def _extend(self, name: str, claim: str, lease: _Lease, duration: timedelta) -> None:
-        timers.remove(self._ends, (lease.end, name, claim))
+        changes.remove_timer(self, self._ends, (lease.end, name, claim))
         # Never shorter: the caller may rely on an earlier answer.
-        lease.end = max(lease.end, self.elapsed + duration)
-        timers.add(self._ends, (lease.end, name, claim))
+        changes.assign(self, lease, "end", max(lease.end, self.elapsed + duration))
+        changes.add_timer(self, self._ends, (lease.end, name, claim))
 
     def _remove(self, name: str, claim: str) -> None:
         lock = self._locks[name]
-        lease = (lock.holders if claim in lock.holders else lock.waiters).pop(claim)
-        timers.remove(self._ends, (lease.end, name, claim))
-        self._since.pop(lease.token, None)
+        lease = changes.pop(self, lock.holders if claim in lock.holders else lock.waiters, claim)
+        changes.remove_timer(self, self._ends, (lease.end, name, claim))
+        changes.discard(self, self._since, lease.token)
 
     def _pass_on(self, name: str) -> None:
         """Give a lock to its first waiters while it has space. Forget it if it stays free."""
         lock = self._locks[name]
         while lock.waiters and len(lock.holders) < lock.count:
             claim = next(iter(lock.waiters))
-            lease = lock.holders[claim] = lock.waiters.pop(claim)
-            lease.token = self._last_token = self._last_token + 1
+            lease = changes.pop(self, lock.waiters, claim)
+            changes.put(self, lock.holders, claim, lease)
+            self._last_token += 1
+            changes.assign(self, lease, "token", self._last_token)
             if self.version >= 2:
-                self._since[lease.token] = self.now
+                changes.put(self, self._since, lease.token, self.now)
         if not lock.holders:
-            del self._locks[name]
+            changes.pop(self, self._locks, name)
 
 
 def _require_valid(name: str, lease: timedelta, owner: str, count: int) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 
 from txraft import Machine, before_sending, command, helper, on_leader, query
 from txraft.errors import QueueFull, UpgradePending
-from txraft.parts import timers
+from txraft.parts import changes, timers
 from txraft.parts.arguments import LEASE, MAX_ROWS, require_duration, require_number, require_text
 from txraft.parts.jobs.state import ATTEMPTS, BACKOFF, Jobs, require_valid_job
 from txraft.parts.schedule.cron import slots_of
@@ -181,9 +181,9 @@ class Schedule(Machine):
             return
         if not self.remove(name) and len(self._entries) >= MAX_SCHEDULES:
             raise ValueError(f"there are {MAX_SCHEDULES} schedules already; remove one, or use delayed jobs")
-        self._entries[name] = _Entry(rule, self.now, None, "", 0)
+        changes.put(self, self._entries, name, _Entry(rule, self.now, None, "", 0))
         if not overlap:
-            self._skipped[name] = 0
+            changes.put(self, self._skipped, name, 0)
         self._advance(name)
 
     @command
@@ -192,9 +192,9 @@ class Schedule(Machine):
         if name not in self._entries:
             return False
         self._set_due(name, None)
-        self._unplanned.pop(name, None)
-        self._skipped.pop(name, None)
-        del self._entries[name]
+        changes.discard(self, self._unplanned, name)
+        changes.discard(self, self._skipped, name)
+        changes.pop(self, self._entries, name)
         return True
 
     @query
@@ -213,8 +213,8 @@ class Schedule(Machine):
         """Record what the leader has computed. Clients can't call this."""
         for plan in plans:
             if self._unplanned.get(plan.name) == plan.ticket:
-                del self._unplanned[plan.name]
-                self._entries[plan.name].problem = plan.problem
+                changes.pop(self, self._unplanned, plan.name)
+                changes.assign(self, self._entries[plan.name], "problem", plan.problem)
                 self._put(plan.name, plan.slots)
                 self._set_due(plan.name, plan.due)
 
@@ -257,7 +257,8 @@ class Schedule(Machine):
         every = entry.rule.every
         if every is None:
             self._set_due(name, None)
-            self._unplanned[name] = self._last_ticket = self._last_ticket + 1
+            self._last_ticket += 1
+            changes.put(self, self._unplanned, name, self._last_ticket)
             return
         first, stop = (entry.after - EPOCH) // every + 1, (self.now - EPOCH) // every + 1
         self._put(name, [EPOCH + number * every for number in range(first, stop)[-MAX_SLOTS:]])
@@ -268,7 +269,8 @@ class Schedule(Machine):
         if not slots:
             return
         entry = self._entries[name]
-        rule, entry.after = entry.rule, slots[-1]
+        rule = entry.rule
+        changes.assign(self, entry, "after", slots[-1])
         if rule.missed != "all" and self.now - slots[0] > rule.grace:
             slots = slots[-1:] if rule.missed == "last" or self.now - slots[-1] <= rule.grace else []
         # A queue has one waiting or running job for each key.
@@ -278,18 +280,18 @@ class Schedule(Machine):
             try:
                 self.jobs.put(Slot(name, time), queue=rule.queue, key=key, attempts=rule.attempts, backoff=rule.backoff)
             except QueueFull:
-                entry.dropped += 1
+                changes.assign(self, entry, "dropped", entry.dropped + 1)
                 continue
             if self.jobs.totals().put == before:
-                self._skipped[name] += 1
+                changes.put(self, self._skipped, name, self._skipped[name] + 1)
 
     def _set_due(self, name: str, due: datetime | None) -> None:
         entry = self._entries[name]
         if entry.due is not None:
-            timers.remove(self._dues, (entry.due, name))
-        entry.due = due
+            changes.remove_timer(self, self._dues, (entry.due, name))
+        changes.assign(self, entry, "due", due)
         if due is not None:
-            timers.add(self._dues, (due, name))
+            changes.add_timer(self, self._dues, (due, name))
 
 
 def _require_valid(name: str, rule: _Rule, overlap: bool) -> None:

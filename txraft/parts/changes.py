@@ -1,0 +1,59 @@
+"""
+Changes inside of a part's state that a rollback takes back exactly, also the order of a dict.
+
+Only a machine with a `Database` has rollbacks. In any other one, these functions only make the change.
+"""
+
+from __future__ import annotations
+
+from operator import indexOf
+from typing import Any, TypeVar
+
+from txraft import Machine
+from txraft.parts import timers
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def assign(part: Machine, record: object, name: str, value: object) -> None:
+    """Set an attribute of a record."""
+    part._txraft_undo.fields(record, name)
+    setattr(record, name, value)
+
+
+def put(part: Machine, mapping: dict[K, V], key: K, value: V) -> None:
+    """Set an item."""
+    part._txraft_undo.item(mapping, key)
+    mapping[key] = value
+
+
+def pop(part: Machine, mapping: dict[K, V], key: K) -> V:
+    """Remove an item that is there, and return it. In a transaction, this looks at all keys before it."""
+    if (undo := part._txraft_undo).depth:
+        undo.call(_insert, mapping, indexOf(mapping, key), key, mapping[key])
+    return mapping.pop(key)
+
+
+def discard(part: Machine, mapping: dict[K, V], key: K) -> None:
+    """Remove an item if it is there."""
+    if key in mapping:
+        pop(part, mapping, key)
+
+
+def add_timer(part: Machine, listed: list[timers.Timer], timer: timers.Timer) -> None:
+    """See `txraft.parts.timers`."""
+    part._txraft_undo.call(timers.remove, listed, timer)
+    timers.add(listed, timer)
+
+
+def remove_timer(part: Machine, listed: list[timers.Timer], timer: timers.Timer) -> None:
+    """See `txraft.parts.timers`."""
+    part._txraft_undo.call(timers.add, listed, timer)
+    timers.remove(listed, timer)
+
+
+def _insert(mapping: dict[Any, Any], place: int, key: object, value: object) -> None:
+    later = [mapping.popitem() for _ in range(len(mapping) - place)]
+    mapping[key] = value
+    mapping.update(reversed(later))
