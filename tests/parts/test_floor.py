@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.lone_parts import seconds
 from txraft import Machine
 from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
 from txraft.config.plugins import id_of
@@ -102,6 +103,16 @@ def test_a_holder_from_before_loses_its_token_but_blocks_the_lock_until_it_knows
     assert call(new, locks.acquire, "a", "second", wait=False) is None
     assert call(new, locks.release, "a", "first") is True
     assert call(new, locks.acquire, "a", "second") > 1000 * NOW_MS
+
+
+def test_no_timer_draws_an_id_before_the_floor(old: Cluster) -> None:
+    call(old, schedule.add, "report", every=seconds(600))
+    new = recovered(old)
+    new.start("s1")
+    new.run(2)
+    job = call(new, schedule.jobs.claim, "worker")
+    assert min(job.id, job.token) > 1000 * NOW_MS
+    assert new.servers["s1"].machine.machine.schedule.jobs.totals().put == 1
 
 
 @pytest.mark.parametrize("with_snapshot", [False, True])
