@@ -43,6 +43,8 @@ RULES = {
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "client.wire errors frontend sessions.table typed.versions",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
+    "parts.database": "Machine errors",
+    "parts.database.operators": "errors parts.database storage.files storage.snapshot_file typed",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.hooks",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",

@@ -276,6 +276,18 @@ NOTHING_DONE = (NotLeader, Overloaded, CommandTooLarge, Stopped, SessionExpired)
 """A proposal that fails with one of these did nothing. After any other error, the command may still take effect."""
 
 
+class DatabaseError(TxraftError):
+    """A statement of `txraft.parts.Database` has failed, or the database is full. The message says which."""
+
+
+class ConstraintError(DatabaseError):
+    """A statement would break a constraint, such as UNIQUE or CHECK. The message names it."""
+
+
+class InvalidStatement(DatabaseError):
+    """A statement is wrong, doesn't fit its parameters, or isn't allowed. This is a mistake in the machine's code."""
+
+
 class LockLost(TxraftError):
     """A lock of `txraft.parts.Locks` has ended, or may have ended, while its holder still relied on it."""
 
@@ -333,6 +345,10 @@ class NoSpace(StorageError):
 
     This isn't fatal for the log: see `ILogStore.write`. A failed sync never raises it.
     """
+
+
+class DatabaseFailed(StorageError):
+    """This server's working copy of a `Database` has failed, as on a full disk. No command can go on after that."""
 
 
 class OutdatedData(StorageError):

@@ -2,7 +2,7 @@
 Names the code of a state machine, so that a server notices when other code meets the cluster's log.
 
 The fingerprint covers the machine's module and the user's modules that it imports, also indirectly or inside of a
-function. It doesn't cover txraft, Python or installed libraries.
+function. It doesn't cover txraft, Python or installed libraries, except for the SQLite of a machine with a `Database`.
 
 It is a hash of syntax trees, so it is the same on each Python. It ignores what can't change a command's effect:
 comments, docstrings, formatting, the names of the user's modules, and `if __name__ == "__main__"`. It also ignores
@@ -65,6 +65,12 @@ def code_of(machine: Any) -> Code | None:
     # `add` appends the modules that it finds.
     texts += [project.describe(spec) for spec in project.found]
     return Code(_hash(" ".join(texts)), project.hashes)
+
+
+def with_libraries(code: Code, libraries: typing.Iterable[tuple[str, str]]) -> Code:
+    """Return code whose fingerprint also covers these libraries. Each is a name and a version."""
+    hashes = {name: _hash(version) for name, version in libraries}
+    return Code(_hash(f"{code.fingerprint} {sorted(hashes.items())}"), code.modules | hashes)
 
 
 def _classes_in(machine: Any) -> Iterator[type]:

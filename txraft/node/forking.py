@@ -14,7 +14,8 @@ import os
 import select
 import signal
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from itertools import pairwise
 from typing import Any, NoReturn
 
 from twisted.internet.defer import Deferred, fail
@@ -55,7 +56,9 @@ class IForker(Interface):
 class Forker:
     """An `IForker` for POSIX. It kills a child that reports nothing for `silence_s` seconds."""
 
-    def __init__(self, reactor: Any, silence_s: float) -> None:
+    def __init__(self, reactor: Any, silence_s: float, kept: Collection[int] = ()) -> None:
+        """:param kept: the descriptors that each child keeps, as they are at its fork. All are above 3."""
+        self._kept = kept
         self._reactor = reactor
         self._silence_s = silence_s
 
@@ -70,7 +73,7 @@ class Forker:
         try:
             pid = _fork()
             if pid == 0:
-                _be_child(job, parent, report_to)
+                _be_child(job, parent, report_to, self._kept)
         except OSError as error:
             os.close(reports)
             return fail(ChildFailed(f"fork failed: {error.strerror}"))
@@ -89,10 +92,10 @@ def _fork() -> int:
         return os.fork()
 
 
-def _be_child(job: Job, parent: int, report_to: int) -> NoReturn:
+def _be_child(job: Job, parent: int, report_to: int, kept: Collection[int]) -> NoReturn:
     try:
         # Close the lock file first. If the parent were killed now, its successor couldn't lock the data directory.
-        _keep_only(report_to)
+        _keep_only(report_to, kept)
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
@@ -118,14 +121,15 @@ def _be_child(job: Job, parent: int, report_to: int) -> NoReturn:
         os._exit(0)
 
 
-def _keep_only(report_to: int) -> None:
+def _keep_only(report_to: int, kept: Collection[int]) -> None:
     """
-    Close all inherited files and sockets except one end of the pipe.
+    Close all inherited files and sockets except one end of the pipe, and `kept`.
 
     Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent.
     """
     os.dup2(report_to, _REPORT_FD)
-    os.closerange(_REPORT_FD + 1, _stop_descriptor())
+    for before, stop in pairwise([_REPORT_FD, *sorted(kept), _stop_descriptor()]):
+        os.closerange(before + 1, stop)
     null = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(_REPORT_FD):
         os.dup2(null, descriptor)

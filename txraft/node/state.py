@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
-from txraft.errors import FatalError, MachineError, WrongVersion
+from txraft.errors import DatabaseFailed, FatalError, MachineError, WrongVersion
 from txraft.fingerprint import Code
 from txraft.interfaces import (
     IPreparedRestore,
@@ -186,6 +186,8 @@ class State:
                 if is_due or run.kind is EntryKind.NOOP:
                     self._note_change(run)
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
+        except DatabaseFailed:
+            raise
         except BaseException as error:
             where = f"in advance() at entry {run.first_index}"
             raise MachineError(f"the state machine raised {type(error).__name__} {where}") from error
@@ -200,7 +202,7 @@ class State:
                 results = self.run(machine.apply, first_index, commands, time_ms)
             else:
                 results = self.run(machine.apply_until, first_index, commands, time_ms, is_late)
-        except WrongVersion:
+        except (WrongVersion, DatabaseFailed):
             raise
         except BaseException as error:
             # Also SystemExit, which argparse raises for a wrong command. The reactor would log it and go on.
@@ -350,8 +352,8 @@ class Applier:
         watch.begin(run.first_index, run.last_index)
         try:
             results = self._state.apply(run, is_late)
-        except WrongVersion:
-            # The class is to blame, and not the entry.
+        except (WrongVersion, DatabaseFailed):
+            # The class or the disk is to blame, and not the entry.
             watch.close()
             raise
         watch.end()
@@ -446,7 +448,7 @@ class _Restoring:
             raise FatalError(f"the sessions in the snapshot at entry {index} cannot be read: {self._bad_table}")
         if self._error is None:
             self._attempt(self._become)
-        if isinstance(self._error, WrongVersion):
+        if isinstance(self._error, WrongVersion | DatabaseFailed):
             raise self._error
         if self._error is not None:
             raise MachineError(

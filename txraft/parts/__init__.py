@@ -1,5 +1,7 @@
 """
-Machines that you can use as attributes of yours: `Locks`, `Jobs` and `Schedule`. `Coordinator` has all three.
+Machines that you can use as attributes of yours: `Locks`, `Jobs`, `Schedule` and `Database`.
+
+`Coordinator` has the first three.
 
 They use only txraft's public names, as a part of yours would. Their state and their commands are a format that later
 releases must read: tests/parts/test_format.py has a frozen log and snapshot.
@@ -8,8 +10,9 @@ releases must read: tests/parts/test_format.py has a frozen log and snapshot.
 import importlib
 from typing import TYPE_CHECKING
 
-from txraft.errors import JobLost, LockLost, LockTimeout, QueueFull
+from txraft.errors import ConstraintError, DatabaseError, InvalidStatement, JobLost, LockLost, LockTimeout, QueueFull
 from txraft.parts.coordinator import Coordinator
+from txraft.parts.database.state import Database
 from txraft.parts.jobs import Claimed, Failed, JobInfo, Jobs, QueueInfo, Totals, on_failed
 from txraft.parts.locks import Holder, LockInfo, Locks, Run
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
@@ -20,10 +23,14 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Claimed",
+    "ConstraintError",
     "Coordinator",
+    "Database",
+    "DatabaseError",
     "Failed",
     "Hold",
     "Holder",
+    "InvalidStatement",
     "Job",
     "JobInfo",
     "JobLost",

@@ -15,6 +15,7 @@ from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.migration import lineage_of
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import require_fit
+from txraft.typed.stores import fingerprinted
 
 
 def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
@@ -27,8 +28,9 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     """
     config, plugin = plan.config, plan.plugin
     typed = plugin.machine if isinstance(plugin, TypedPlugin) else None
-    classes = [typed, *(each.old for each in lineage_of(typed).migrations)] if typed else [type(machine)]
-    codes = [code for each in classes if (code := code_of(each)) is not None]
+    classes = [typed, *(each.old for each in lineage_of(typed).migrations)] if typed else []
+    found = [*map(fingerprinted, classes)] if typed else [code_of(type(machine))]
+    codes = [code for code in found if code is not None]
     if typed is None and not codes:
         return []
     try:

@@ -50,4 +50,6 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
             restoring.add(chunk)
     restoring.finish()
     replica.switching.run_all()
+    if replica.transactions is not None:
+        replica.transactions.serve(False)
     return cast(M, replica.machine)

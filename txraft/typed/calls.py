@@ -33,7 +33,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from txraft.errors import CommandFailed, UpgradePending, reduce_error
+from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.arrival import require_equal
 from txraft.typed.encoding import LONG, MAX_DEPTH, Codec, exact, is_deep
 from txraft.typed.types import Description, describe
@@ -43,7 +43,7 @@ Method = Callable[..., Any]
 PLAIN = (type(None), bool, int, float, str, bytes)
 """What an exception may carry to the caller, as arguments and attributes."""
 
-STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt)
+STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, DatabaseFailed)
 """What stops the server if a machine raises it. These depend on the server, so they can't be a call's outcome."""
 
 MAX_RESULT_DEPTH = 400

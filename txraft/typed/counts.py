@@ -14,6 +14,7 @@ from types import CodeType, TracebackType
 
 from twisted.logger import Logger
 
+from txraft.errors import InvalidStatement
 from txraft.typed.calls import error_in
 
 TIMED_PER_SECOND = 1000
@@ -78,7 +79,7 @@ class BugLog:
         :param index: of the command's entry.
         """
         steps = _steps(error)
-        if not steps or (_is_on_purpose(steps[-1]) and not isinstance(error, AssertionError)):
+        if not steps or (_is_on_purpose(steps[-1]) and not isinstance(error, AssertionError | InvalidStatement)):
             return
         step = next((each for each in reversed(steps) if _is_users(each)), steps[-1])
         code, line = step.tb_frame.f_code, step.tb_lineno

@@ -35,6 +35,8 @@ _OWNER = "txraft owner"
 """Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
 TAKES_PARTS = "txraft takes parts"
 """During a migration, where `vars` of the new machine has the function that lets `self.outbox = old.mails` work."""
+NEW_STORE = "_txraft_new_store"
+"""The method that only `Database` has. See `txraft.typed.stores`."""
 OWN_PARTS = "txraft.parts."
 """How the names of the modules with txraft's own parts begin."""
 
@@ -178,7 +180,7 @@ def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Mach
     Make a method of a `Machine` a command, which every server carries out in the same order.
 
     The caller gets its result. If it raises an exception, the caller gets that, the changes made before stay, and the
-    server goes on.
+    server goes on. In a machine with a `txraft.parts.Database`, those changes are undone.
     """
     return cast(Callable[Concatenate[Machine, P], R], _mark(method, "command"))
 
@@ -360,6 +362,16 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
         for each in OF_ENTRY:
             vars(part).pop(each, None)
         vars(part)[_OWNER] = made
+    if not is_part and has_store(machine):
+        from txraft.typed.stores import attach
+
+        attach(made, machine)
+
+
+@functools.cache
+def has_store(machine: Any) -> bool:
+    """Return whether a `Database` is among the parts of a class, or among their parts."""
+    return any(hasattr(class_of(each), NEW_STORE) or has_store(each) for each in _checked_parts(machine).values())
 
 
 @functools.cache

@@ -15,8 +15,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txraft.core.levels import Level
-from txraft.errors import WrongVersion
-from txraft.fingerprint import code_of
+from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement, Stopped, WrongVersion
 from txraft.interfaces import (
     IComparedMachine,
     ILeveledMachine,
@@ -51,15 +50,27 @@ from txraft.typed.floor import FLOOR, Floor, has_counters
 from txraft.typed.generics import class_of
 from txraft.typed.hooks import REPLICAS
 from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
-from txraft.typed.machine import OF_ENTRY, Machine, lost_timers, make
+from txraft.typed.machine import OF_ENTRY, Machine, has_store, lost_timers, make
 from txraft.typed.migration import lineage_of
 from txraft.typed.narrowing import METHODS
 from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
+from txraft.typed.stores import (
+    MAX_BYTES,
+    SQL,
+    Files,
+    Receiver,
+    Transactions,
+    fingerprinted,
+    new_store,
+    store_in,
+    transactions_of,
+)
 from txraft.typed.switching import SWITCH, Switches, Switching, require_log_fit
 from txraft.typed.timers import NEVER, Dues, dues_of, earliest, waking_order
 from txraft.typed.versions import (
     FROM_LEADER,
     PART,
+    REPAIR,
     UPGRADE,
     InForce,
     Schema,
@@ -68,7 +79,7 @@ from txraft.typed.versions import (
     upgrades,
 )
 
-BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError)
+BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
 PROPOSAL_PAUSE_MS = 50
 """The least time between two commands of `on_leader` methods."""
@@ -113,6 +124,8 @@ class TypedStateMachine:
     :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
     :ivar switching: the migrations to later classes.
     :ivar floor: see `txraft.typed.floor`.
+    :ivar transactions: None unless the active version has a `Database`.
+    :ivar txraft_files: None unless one of the classes has a `Database`.
     """
 
     _log = Logger()
@@ -131,7 +144,9 @@ class TypedStateMachine:
         self._lineage = lineage_of(machine)
         for each in self._lineage.migrations:
             # Now, since a deployment may replace the files.
-            code_of(each.old)
+            fingerprinted(each.old)
+        stored = [*filter(has_store, [machine, *(each.old for each in self._lineage.migrations)])]
+        self.txraft_files = Files(new_store(stored[0]).descriptors) if stored else None
         self.switching = Switching(self, self._lineage)
         self.floor = Floor()
         self._use(machine, made)
@@ -143,7 +158,11 @@ class TypedStateMachine:
         """Let an object of one of the lineage's classes run the entries from now on. Call `_follow` next."""
         self.machine, self.running_class = machine, kind
         REPLICAS[id(machine)] = self
-        self.code = code_of(kind)
+        self.code = fingerprinted(kind)
+        if (transactions := transactions_of(machine)) is not None:
+            transactions.serve()
+        if self.txraft_files is not None:
+            self.txraft_files.use(store_in(machine))
         self._modules = {class_of(kind).__module__: class_of(self._lineage.newest).__module__}
         self._failing: set[object] = set()
         self._layout = layout_of(kind)
@@ -157,6 +176,8 @@ class TypedStateMachine:
 
     def _require_sound(self) -> None:
         """Refuse what is only a warning for a machine that an earlier release could serve. :raises TypeError:"""
+        if (store := store_in(self.machine)) is not None and store.is_open:
+            raise TypeError("__init__ uses the Database, but its tables begin empty; add the first rows in a command")
         entry = upgrades.decode(cast(bytes, self.upgrade)[1:])
         for path, each in {"": entry, **entry.parts}.items():
             part = self._layout.parts[path]
@@ -176,7 +197,7 @@ class TypedStateMachine:
         :raises WrongVersion: an entry puts a version in force that this server's class can't replace.
         """
         outcomes = []
-        carry_out = self._carry_out
+        carry_out = self._run
         attributes = vars(self.machine)
         elapsed_ms = self.machine._position[2]
         is_usual = self.in_force is not None and self.switching.state.pending is None
@@ -187,7 +208,7 @@ class TypedStateMachine:
                 outcomes.append(carry_out(call, True))
             else:
                 outcomes.append(self._apply_unusual(call))
-                attributes = vars(self.machine)
+                attributes, carry_out = vars(self.machine), self._run
                 is_usual = self.in_force is not None and self.switching.state.pending is None
         return outcomes
 
@@ -200,10 +221,54 @@ class TypedStateMachine:
             return self._apply_own(entry)
         if self.in_force is None:
             raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
-        return self._carry_out(entry, True)
+        return self._run(entry, True)
 
     def query(self, request: bytes) -> bytes:
-        return self._carry_out(request, False)
+        return self._run(request, False)
+
+    def _transact(self, data: bytes, as_command: bool) -> bytes:
+        """Do what `_carry_out` does, for a machine with a `Database`."""
+        transactions: Any = self.transactions
+        if not as_command:
+            return self._read(transactions, data)
+        savepoint = transactions.begin()
+        try:
+            outcome = self._carry_out(data, True)
+            if outcome[:1] == b"=":
+                transactions.commit()
+                return outcome
+        except DatabaseError as error:
+            # The database is too large, or a deferred constraint is broken.
+            outcome = self._fail(error, self.counts.get(name_of_call(data).removeprefix(LEADER)))
+        except BaseException:
+            transactions.rollback(savepoint)
+            raise
+        transactions.rollback(savepoint)
+        return outcome
+
+    def _read(self, transactions: Transactions, request: bytes) -> bytes:
+        store = transactions.store
+        store.begin_query()
+        try:
+            outcome = self._carry_out(request, False)
+        except DatabaseFailed as error:
+            store.fail(error)
+        finally:
+            store.end_query()
+        if store.trouble is not None:
+            # The client asks another server.
+            raise Stopped(str(store.trouble))
+        return outcome
+
+    def _repair(self, sql: bytes) -> bytes:
+        """Run an operator's statement. The outcome has the number of changed rows."""
+        self._forget_entry()
+        try:
+            if self.transactions is None:
+                raise DatabaseError("the active version has no Database")
+            return b"=%d" % self.transactions.run(self.transactions.store.repair, sql.decode(errors="replace"))
+        except DatabaseError as error:
+            return encode_error(error.with_traceback(None))
 
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False) -> bytes:
         attributes = self.machine.__dict__
@@ -253,7 +318,9 @@ class TypedStateMachine:
         if count is not None:
             count.errors += 1
             if count.kind == "command":
-                self._bug_log.note(error, outcome, f"{self._name}.{count.name}", self.position[0])
+                self._bug_log.note(
+                    error, outcome, f"{self._name}.{count.name}", self.position[0], bool(self.transactions)
+                )
         # Else the lines would add up if the machine raises the same object again.
         error.__traceback__ = None
         return outcome
@@ -326,10 +393,14 @@ class TypedStateMachine:
                 if not has_woken:
                     # Not those of the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
-                self._attempt(part.wake)
+                self._attempt(part.wake, is_changing=True)
 
     def _attempt(
-        self, method: Callable[[], Any], convert: Callable[..., Any] = lambda result: result, *more: Any
+        self,
+        method: Callable[[], Any],
+        convert: Callable[..., Any] = lambda result: result,
+        *more: Any,
+        is_changing: bool = False,
     ) -> Any:
         """
         Call a method that no client waits for, and return its converted result.
@@ -338,7 +409,7 @@ class TypedStateMachine:
         `wake_at` is called after each entry.
         """
         try:
-            result = convert(method(), *more)
+            result = convert(self.transactions.run(method) if is_changing and self.transactions else method(), *more)
         except STOPPING:
             raise
         except BaseException as error:
@@ -378,12 +449,14 @@ class TypedStateMachine:
             self.floor = self.floor.after(entry, self.position[1])
             self.floor.raise_counters(self.parts.values() if self.in_force else ())
             return b""
+        if entry.startswith(REPAIR):
+            return self._repair(entry[len(REPAIR) :])
         if not entry.startswith(FROM_LEADER):
             return self._upgrade(upgrades.decode(entry[1:]))
         call = entry[len(FROM_LEADER) :]
         of_clients, self._calls = self._calls, self._leader_calls
         try:
-            outcome = self._carry_out(call, True)
+            outcome = self._run(call, True)
         finally:
             self._calls = of_clients
         if outcome[:1] == b"!":
@@ -438,11 +511,15 @@ class TypedStateMachine:
                 # The cluster begins with an old class, or it has reached this version without a migration.
                 machine = copy_as(kind, self.running_class, self.state()) if before else make(kind)
                 machine._position = self.position
+                if self.transactions is not None and (store := store_in(machine)) is not None:
+                    store.install(self.transactions.store.detach())
                 self._use(kind, machine)
             for path, each in entries.items():
                 vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
             parts = {path: each.schema for path, each in entry.parts.items()}
             self._follow(follow(self.in_force, entry.schema, entry.level, parts))
+            if self.transactions is not None and self.transactions.path not in before:
+                self.transactions.store.create(self._constant(self.transactions, SQL))
             self.floor.raise_counters(self.parts.values())
             for path, version in self.versions().items():
                 if version != before.get(path):
@@ -491,9 +568,23 @@ class TypedStateMachine:
             self.parts[path].version = schema.version
         self._waking = [self.parts[path] for path in waking_order(self._schemas) if self._schemas[path].wakes]
         self._follow_calls(now)
+        self._follow_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
         is_own = self.versions() == {path: schema.version for path, schema in self._own.items()}
         self.upgrade = None if is_own else self._make_upgrade(Level.V0_3, True)
+
+    def _follow_store(self) -> None:
+        """Commands become transactions with the version that has the `Database`, and so on all servers at once."""
+        own = transactions_of(self.machine)
+        self.transactions: Transactions | None = own if own is not None and own.path in self._schemas else None
+        self._run: Callable[[bytes, bool], bytes] = self._carry_out if self.transactions is None else self._transact
+        if own is not None:
+            own.store.is_active = self.transactions is not None
+        if self.transactions is not None:
+            self.transactions.store.limit(self._constant(self.transactions, MAX_BYTES))
+
+    def _constant(self, transactions: Transactions, key: str) -> Any:
+        return msgspec.msgpack.decode(self._schemas[transactions.path].constants[key])
 
     def _follow_calls(self, now: InForce) -> None:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
@@ -561,7 +652,10 @@ class TypedStateMachine:
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         fields = Fields(self._schemas, self._own)
-        return {name: digest_of(value, progress, fields) for name, value in self.state().items()}
+        digests = {name: digest_of(value, progress, fields) for name, value in self.state().items()}
+        if (stored := self.transactions) is not None:
+            digests |= {f"{stored.path} {table}": each for table, each in stored.store.digests(progress).items()}
+        return digests
 
     # -- snapshots
 
@@ -580,7 +674,8 @@ class TypedStateMachine:
         while later and later[-1] in (Switches(), Floor()):
             later.pop()
         head = _heads.encode((*self.position, self.in_force, *later))
-        return chain([head], self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
+        rows = self.transactions.store.chunks() if self.transactions is not None else ()
+        return chain([head], rows, self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
 
     def _chunks_of_0_2(self, state: dict[str, object]) -> Iterator[bytes]:
         """Yield a state as release 0.2 reads it: one value, which must be as its annotations say."""
@@ -632,11 +727,14 @@ class _Restoring:
         self._head: _Head | None = None
         self._kind = replica._lineage.newest
         self._reader: Reader | None = None
+        self._rows: Receiver | None = None
         self._chunks_of_0_2: list[bytes] = []
 
     def add(self, chunk: bytes) -> None:
         if self._head is None:
             self._begin(_heads.decode(chunk))
+        elif self._rows is not None and not self._rows.is_done:
+            self._rows.add(chunk)
         elif self._reader is not None:
             self._reader.add(chunk)
         else:
@@ -650,6 +748,8 @@ class _Restoring:
                 own = lineage.schemas(self._kind)
                 is_upgrade = any(each.version < own[path].version for path, each in in_force.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)
+            if (files := self._replica.txraft_files) is not None and _has_database(in_force):
+                self._rows = new_store(self._kind).receiver(files.directory)
         self._head = head
 
     def finish(self) -> None:
@@ -664,8 +764,11 @@ class _Restoring:
         else:
             # No version was in force yet, so the state was the initial one.
             state = state_of(make(kind), kind)
+        rows = None if self._rows is None else self._rows.finish()
         if kind != replica.running_class:
             replica._use(kind, make(kind))
+        if rows is not None and (store := store_in(replica.machine)) is not None:
+            store.install(rows)
         set_state(replica.machine, state)
         replica._follow(head.in_force)
         replica.machine._position = head.index, head.time_ms, head.elapsed_ms
@@ -679,6 +782,15 @@ def is_typed_snapshot(first_chunk: bytes) -> bool:
         return _heads.decode(first_chunk).in_force is not None
     except ValueError:
         return False
+
+
+def has_database(first_chunk: bytes) -> bool:
+    """Return whether the chunks of a `Database` follow the first chunk of a snapshot."""
+    return is_typed_snapshot(first_chunk) and _has_database(_heads.decode(first_chunk).in_force)
+
+
+def _has_database(in_force: InForce) -> bool:
+    return any(SQL in schema.constants for schema in in_force.parts.values())
 
 
 def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:

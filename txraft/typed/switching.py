@@ -10,29 +10,30 @@ The leader appends no command between the two. If one gets there all the same, i
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from twisted.logger import Logger
 
 from txraft.core.levels import Level
 from txraft.errors import WrongVersion
-from txraft.fingerprint import code_of
 from txraft.typed.calls import STOPPING, lines_of, tags_of
 from txraft.typed.carrying import Alive, copy_as, migrate
 from txraft.typed.digest import METHOD
 from txraft.typed.encoding import Codec
 from txraft.typed.floor import FLOOR
 from txraft.typed.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
-from txraft.typed.machine import Machine
+from txraft.typed.machine import Machine, has_store
 from txraft.typed.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.parts import full_name, set_state, state_of
+from txraft.typed.stores import Store, fingerprinted, new_store, store_in, transactions_of
 from txraft.typed.types import reads
-from txraft.typed.versions import FROM_LEADER, UPGRADE, InForce, Method, Schema, follow, upgrades
+from txraft.typed.versions import FROM_LEADER, REPAIR, UPGRADE, InForce, Method, Schema, follow, upgrades
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
@@ -96,7 +97,7 @@ class Switches(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _entries = Codec(Begin | End)
-_results = Codec(tuple[str, str])
+_results = Codec(tuple[str, str, bytes])
 
 
 class Switching:
@@ -248,13 +249,19 @@ class Attempt:
         self._machines = [(replica.machine, migration.old)]
         self.digest = self.problem = ""
         self.is_loaded = False
+        # The child writes the new rows to this file. It has no name, so it must be open before the fork.
+        self._file = None
+        if has_store(migration.new):
+            assert replica.txraft_files is not None
+            self._file = new_store(migration.new).new_file(replica.txraft_files.directory)
 
     def _new_replica(self) -> TypedStateMachine:
         made = type(self._replica)(self._migration.new)
         made.follow_from(self._in_force, self._position)
         return made
 
-    def _migrate(self, alive: Alive) -> tuple[TypedStateMachine, list[bytes], str]:
+    def _migrate(self, alive: Alive) -> tuple[bytes, list[bytes], str]:
+        """Return the description of the new rows, the chunks of the new attributes, and the digest of both."""
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
         # A forked child has its own copy.
         if os.getpid() == self._pid:
@@ -262,39 +269,62 @@ class Attempt:
         for name in ("now", "elapsed", "random"):
             vars(old).pop(name, None)
         old._position = self._position
-        chunks = migrate(migration, old, successor.machine, alive)
-        parts = sorted(successor.digest(_now_and_then(alive)).items())
+        with contextlib.ExitStack() as closing:
+            rows, store = self._old_rows(old, closing), store_in(successor.machine)
+            if store is not None:
+                closing.callback(store.close)
+                store.begin_migration(rows, self._file, alive)
+            chunks = migrate(migration, old, successor.machine, alive)
+            described = b"" if store is None else store.end_migration(alive)
+            parts = sorted(successor.digest(_now_and_then(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
-        return successor, chunks, f"{METHOD}:{digest}"
+        return described, chunks, f"{METHOD}:{digest}"
+
+    def _old_rows(self, old: Machine, closing: contextlib.ExitStack) -> object:
+        """Let `old` read the rows of its `Database`. Return them if the new class takes them over, and else None."""
+        transactions, migration = transactions_of(old), self._migration
+        if transactions is None:
+            return None
+        is_dropped = migration.drops(transactions.path)
+        if not is_dropped and self._file is None:
+            raise ValueError(
+                f"{migration.name} would lose old.{transactions.path}: the new class has no Database. Convert its "
+                f"rows, and write @migration(drop={[*migration.drop, transactions.path]!r})"
+            )
+        rows = cast(Store, store_in(self._replica.machine)).freeze()
+        transactions.serve()
+        closing.callback(transactions.store.close)
+        transactions.store.install(rows)
+        return None if is_dropped else rows
 
     def run(self) -> None:
         """Do at once what `compute` and `load` do. :raises BaseException: see `migrate`."""
-        _, chunks, digest = self._migrate(lambda: None)
-        for _ in self._load(chunks, digest):
+        described, chunks, digest = self._migrate(lambda: None)
+        for _ in self._load(chunks, digest, described):
             pass
 
     def compute(self, alive: Alive) -> bytes:
-        digest, problem, chunks = "", "", list[bytes]()
+        digest, problem, described, chunks = "", "", b"", list[bytes]()
         try:
-            _, chunks, digest = self._migrate(alive)
+            described, chunks, digest = self._migrate(alive)
         except BaseException as error:
             problem = _problem_of(error)
-        head = _results.encode((digest, problem))
+        head = _results.encode((digest, problem, described))
         return b"".join([len(head).to_bytes(_LENGTH_BYTES), head, *chunks])
 
     def load(self, result: bytes) -> Iterator[None]:
         first = _LENGTH_BYTES + int.from_bytes(result[:_LENGTH_BYTES])
-        digest, self.problem = _results.decode(result[_LENGTH_BYTES:first])
+        digest, self.problem, described = _results.decode(result[_LENGTH_BYTES:first])
         if self.problem:
             return
         try:
             yield from self._load(
-                (result[at : at + PIECE_BYTES] for at in range(first, len(result), PIECE_BYTES)), digest
+                (result[at : at + PIECE_BYTES] for at in range(first, len(result), PIECE_BYTES)), digest, described
             )
         except Exception as error:
             self.problem = _problem_of(error)
 
-    def _load(self, chunks: Iterable[bytes], digest: str) -> Iterator[None]:
+    def _load(self, chunks: Iterable[bytes], digest: str, described: bytes) -> Iterator[None]:
         # Each server gets its state from the chunks, as after a restart. So none has what a snapshot would lose.
         reader = Reader(image_of(self._migration.new))
         for chunk in chunks:
@@ -302,11 +332,16 @@ class Attempt:
             yield
         self.successor = self._new_replica()
         set_state(self.successor.machine, reader.finish())
+        if (store := store_in(self.successor.machine)) is not None:
+            store.adopt(self._file, described)
         self._machines.append((self.successor.machine, self._migration.new))
         self.digest, self.is_loaded = digest, True
 
     def release(self) -> Iterator[None]:
+        self._file = None
         for machine, kind in self._machines:
+            if machine is not self._replica.machine and (store := store_in(machine)) is not None:
+                store.close()
             for value in _unshared(machine, kind) if machine is not self._replica.machine else ():
                 while isinstance(value, dict | list | set) and value:
                     pop = value.popitem if isinstance(value, dict) else value.pop
@@ -337,7 +372,7 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
 
 
 def _offer_of(migration: Migration) -> str:
-    code = code_of(migration.new)
+    code = fingerprinted(migration.new)
     text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
@@ -427,7 +462,7 @@ def require_log_fit(
                 pending = None
             continue
         pending = None
-        if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR)):
+        if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             entries = {"": upgrade, **upgrade.parts}
             if {path: each.after for path, each in entries.items() if each.after} == versions:

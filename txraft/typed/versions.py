@@ -27,12 +27,16 @@ from txraft.typed.machine import Machine
 from txraft.typed.parts import Part, full_name, layout_of
 from txraft.typed.parts import methods_of as methods_of
 from txraft.typed.records import Classes, classes_in
+from txraft.typed.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.types import Description, describe, reads, show
 
 UPGRADE = b"\xc0"
 """The first byte of an entry that puts a version in force. No call begins with it, and clients may not send it."""
 FROM_LEADER = UPGRADE * 2
 """How an entry begins that has a call of an `on_leader` method's command. The call follows."""
+
+REPAIR = UPGRADE + b"\xc4"
+"""How an entry begins that has an operator's SQL for the `Database`. The statement follows."""
 
 PART = "part"
 
@@ -55,6 +59,7 @@ class Schema(msgspec.Struct, frozen=True):
     :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
         defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
         such as a subclass. These are keys without a value, which all releases keep in their snapshots.
+        A `Database` has its tables and its limit here, see `txraft.typed.stores`.
     """
 
     version: int
@@ -122,7 +127,7 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     methods = {name: Method(is_command(each), signature_of(each).parameters) for name, each in part.methods.items()}
     attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
     wakes = part.machine.wake is not Machine.wake
-    constants = _constants(types_in(part)) | _outlines(part)
+    constants = _constants(types_in(part)) | _outlines(part) | constants_of(machine, part)
     return Schema(version, methods, attributes, wakes, "", constants)
 
 
@@ -230,10 +235,20 @@ def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
             can_read = was is None or (now is not None and reads(now, was))
             yield _change(*(each and f"{name}: {show(each)}" for each in (was, now))), can_read
     for name in sorted(old.constants.keys() & new.constants):
-        if old.constants[name] != new.constants[name]:
+        if old.constants[name] != new.constants[name] and not is_of_store(name):
             yield _change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
+    yield from _changes_of_store(old.constants, new.constants)
     if old.wakes != new.wakes:
         yield _change(*("wake()" if each.wakes else None for each in (old, new))), new.wakes
+
+
+def _changes_of_store(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Iterator[tuple[str, bool]]:
+    for name in sorted(filter(is_of_store, {*old, *new} - {SQL})):
+        was, now = (_any.decode(each[name]) if name in each else None for each in (old, new))
+        if was != now and name == MAX_BYTES:
+            yield _change(f"max_bytes={was}", f"max_bytes={now}"), True
+        elif was != now:
+            yield _change(was, now), False
 
 
 def _reads_calls(new: Method, old: Method) -> bool:

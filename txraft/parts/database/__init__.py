@@ -1,0 +1,16 @@
+"""
+`Database`: SQLite as a part of a machine.
+
+The one rule: **the SQLite file is only a cache.** The truth is in the snapshot and the log. The file has no name and is
+never synced, so no start can find it, let alone trust it.
+
+| module | job |
+|---|---|
+| `state` | the public class. Clients import it, so it needs no apsw |
+| `store` | transactions, limits, snapshots and migrations: what `txraft.typed.stores` asks for |
+| `connection` | one connection, which runs only statements that give the same result on every server |
+| `schema` | the tables: whether they are as declared, and a digest of their rows |
+| `pages` | the file, with checksums, and frozen views of it for forked children |
+| `tokens` | the words of SQL |
+| `operators` | what `raftctl sql` and the dashboard need |
+"""

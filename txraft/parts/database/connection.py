@@ -1,0 +1,426 @@
+"""
+One connection to SQLite, which runs only statements that do the same on every server.
+
+SQLite reaches files only through `_Files`, so no statement can open another one. Each statement is checked once, with a
+compilation of its own: SQLite's cache of statements would skip the authorizer.
+
+An error is either the statement's, which every server gets, or this server's. `_error` tells them apart. It knows the
+first kind, and takes all else for the second.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import enum
+import functools
+import itertools
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import apsw
+
+from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
+from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
+from txraft.parts.database.tokens import lower, shown, words
+
+VERSION = apsw.sqlite_lib_version()
+
+MAX_VALUE_BYTES = 64 << 20
+"""The largest text, blob or row. A larger one fails on all servers, and not on the one that lacks the memory."""
+CACHE_KIB = 16 << 10
+"""SQLite's cache. A commit writes at most this much, in about 20 ms."""
+MAX_STATEMENTS = 256
+STEPS = 4000
+READS = 128
+"""A statement shows progress after so many steps of SQLite's machine, and after so many pages from the file."""
+
+_ROWS = {"select", "values", "with", "insert", "replace", "update", "delete"}
+_SCHEMA = {"create", "alter", "drop"}
+_DATES = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
+_NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
+_REFUSED = {
+    "changes": "use RETURNING",
+    "total_changes": "use RETURNING",
+    **dict.fromkeys(
+        ["load_extension", "fts3_tokenizer", "sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"],
+        "leave it out",
+    ),
+}
+_WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
+_numbers = itertools.count()
+
+
+class Statement(NamedTuple):
+    """A statement that has passed the check."""
+
+    writes: bool
+    changes_schema: bool
+    columns: tuple[str, ...]
+
+
+class Interrupted(DatabaseError):
+    """`Connection.is_late` has ended a statement."""
+
+
+class Connection:
+    """
+    A connection to the database in some pages.
+
+    :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
+        write, SQLite rolls the whole transaction back.
+    :ivar sql: the statement that runs, or the last one.
+    :param machine: has `now` and `random`.
+    """
+
+    def __init__(self, pages: Pages, machine: Any = None) -> None:
+        self.pages, self.sql, self._machine = pages, "", machine
+        self.is_late: Callable[[], bool] = bool
+        self.checked: dict[str, Statement] = {}
+        self._verb = self._refusal = ""
+        self._dates: apsw.Connection | None = None
+        self._files = _Files(_Main(pages, self._on_reading))
+        try:
+            self.raw = apsw.Connection("database", vfs=self._files.name, statementcachesize=MAX_STATEMENTS)
+            self._cursor = self.raw.cursor()
+            self._configure()
+        except Exception as error:
+            raise self._failure(error) from error
+        self._define_functions()
+
+    def _configure(self) -> None:
+        raw = self.raw
+        raw.drop_modules(None)
+        raw.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
+        raw.limit(apsw.SQLITE_LIMIT_ATTACHED, 0)
+        # With QPSG, the plan of a statement, and so the order of its rows, doesn't depend on earlier parameters.
+        for option, value in {"DEFENSIVE": 1, "ENABLE_QPSG": 1, "DQS_DDL": 0, "DQS_DML": 0}.items():
+            raw.config(getattr(apsw, f"SQLITE_DBCONFIG_{option}"), value)
+        settings = f"page_size={PAGE_BYTES} locking_mode=EXCLUSIVE synchronous=OFF journal_mode=MEMORY foreign_keys=ON"
+        # In memory, equal histories give equal bytes, which the simulator compares.
+        is_exact = isinstance(self.pages.file, MemoryFile)
+        settings += " secure_delete=ON cache_spill=OFF" if is_exact else " secure_delete=OFF"
+        for setting in [*settings.split(), f"cache_size=-{CACHE_KIB}"]:
+            raw.execute(f"PRAGMA {setting}").fetchall()
+        raw.authorizer = self._authorize
+        raw.convert_binding = _bound
+        raw.set_progress_handler(lambda: self.is_late(), STEPS)
+
+    def close(self) -> None:
+        """Close the connection. An open transaction is lost, so the pages are useless then."""
+        self._files.main.is_closed = True
+        self.raw.close(True)
+        self._files.release()
+        if self._dates is not None:
+            self._dates.close(True)
+        self.is_late, self._machine = bool, None
+        del self.pages
+
+    def _on_reading(self) -> None:
+        # `count(*)` reads a whole table in one step.
+        if self.is_late():
+            self.raw.interrupt()
+
+    # -- statements
+
+    def own(self, sql: str, parameters: Any = ()) -> list[Any]:
+        """Run a statement of txraft's own. :raises DatabaseFailed: for any error."""
+        try:
+            return self._cursor.execute(sql, parameters).fetchall()
+        except Exception as error:
+            raise self._failure(error) from error
+
+    def run(self, sql: str, parameters: Any) -> list[Any]:
+        """
+        Run a statement that has passed `check`, and return its rows.
+
+        :raises DatabaseError: every server gets this error, except for `Interrupted`.
+        :raises DatabaseFailed: this server has trouble. The connection is useless.
+        """
+        self.sql = sql
+        try:
+            return self._cursor.execute(sql, parameters).fetchall()
+        except Exception as error:
+            problem = self._error(error)
+        # A row that can't be decoded leaves the statement running.
+        self._cursor.close(True)
+        self._cursor = self.raw.cursor()
+        raise problem
+
+    def stream(self, sql: str, parameters: Any) -> Iterator[Any]:
+        """Like `run`, but yield the rows one by one. Close the iterator."""
+        self.sql, cursor = sql, self.raw.cursor()
+        try:
+            yield from iter(cursor.execute(sql, parameters).fetchone, None)
+        except Exception as error:
+            raise self._error(error) from None
+        finally:
+            cursor.close(True)
+
+    def check(self, sql: str, parameters: Any, may_explain: bool = False) -> Statement:
+        """
+        Return what a statement does, without running it. `checked` has the result from then on.
+
+        :raises InvalidStatement: it is wrong, or could differ between servers.
+        """
+        self.sql, tokens = sql, words(sql)
+        verb = tokens[0] if tokens else ""
+        is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= _ROWS
+        if verb not in _ROWS | _SCHEMA and not is_plan:
+            advice = "each command is a transaction already, and txraft sets up the engine"
+            raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE; {advice}")
+        if "rollback" in tokens:
+            # It would also undo the commands before this one, which share SQLite's transaction.
+            raise self._invalid('ROLLBACK is not allowed; use ABORT, or write "rollback" in quotes if it is a name')
+        is_readonly, columns, length = self._compile(sql, parameters, verb)
+        if {*words(sql[length:])} - {";"}:
+            raise self._invalid("this is more than one statement; pass one at a time")
+        statement = Statement(not (is_readonly or is_plan) or verb in _SCHEMA, verb in _SCHEMA, columns)
+        if statement.changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
+            self.checked.clear()
+        if verb in _ROWS:
+            self.checked[sql] = statement
+        return statement
+
+    def _compile(self, sql: str, parameters: Any, verb: str) -> tuple[bool, tuple[str, ...], int]:
+        """Return whether the first statement only reads, its columns, and the length of its text."""
+        found = []
+
+        def stop(cursor: apsw.Cursor, text: str, _: object) -> bool:
+            found.append((cursor.is_readonly, tuple(name for name, _ in cursor.get_description()), len(text)))
+            return False
+
+        cursor = self.raw.cursor()
+        cursor.exec_trace = stop
+        self._verb, self._refusal = verb, ""
+        try:
+            cursor.execute(sql, parameters, can_cache=False)
+        except apsw.ExecTraceAbort:
+            pass
+        except (apsw.SQLError, apsw.AuthError) as error:
+            raise self._invalid(self._refusal or str(error)) from None
+        except Exception as error:
+            raise self._error(error) from None
+        finally:
+            self._verb = ""
+            cursor.close(True)
+        return found[0]
+
+    def _authorize(self, action: int, first: str | None, second: str | None, database: str | None, _: object) -> int:
+        # Only `check` asks. SQLite carries out ALTER TABLE with functions and tables of its own.
+        if self._verb in ("", "alter"):
+            return apsw.SQLITE_OK
+        why, name = "", lower(first or "")
+        if action == apsw.SQLITE_FUNCTION and lower(second or "") in _REFUSED:
+            why = _why_refused(lower(second or ""))
+        elif action == apsw.SQLITE_CREATE_VTABLE:
+            why = "virtual tables are not supported; use an ordinary table"
+        elif database == "temp" and action in (*_WRITES, apsw.SQLITE_CREATE_TEMP_TRIGGER):
+            why = "temporary objects are in no snapshot; leave TEMP out"
+        elif action == apsw.SQLITE_READ and name.startswith(("pragma_", "sqlite_temp_")) and self._verb != "drop":
+            why = f"{first} can differ between servers; read sqlite_schema"
+        elif action in _WRITES and name == "sqlite_sequence" and self._verb in _ROWS:
+            why = "only SQLite may change sqlite_sequence; insert a row with the id that you want"
+        self._refusal = self._refusal or why
+        return apsw.SQLITE_DENY if why else apsw.SQLITE_OK
+
+    # -- errors
+
+    def _error(self, error: Exception) -> Exception:
+        """Return a new exception. The traceback of apsw's has lines of C, which must not get into a result."""
+        if self._files.main.trouble is not None:
+            return self._files.main.trouble
+        if isinstance(error, apsw.ConstraintError):
+            return ConstraintError(str(error))
+        if isinstance(error, apsw.InterruptError):
+            return Interrupted()
+        if isinstance(error, KeyError):
+            return self._invalid(f"the parameter {error} is missing")
+        if isinstance(error, apsw.BindingsError | apsw.RangeError | TypeError | InvalidStatement):
+            return self._invalid(str(error))
+        if isinstance(error, OverflowError):
+            return DatabaseError(f"an integer has more than 64 bits; store it as a text, in `{shown(self.sql)}`")
+        if isinstance(error, apsw.SQLError | apsw.MismatchError | apsw.TooBigError | ValueError | DatabaseError):
+            return DatabaseError(f"{error}, in `{shown(self.sql)}`")
+        return self._failure(error)
+
+    def _invalid(self, why: str) -> InvalidStatement:
+        return InvalidStatement(f"{why}, in `{shown(self.sql)}`")
+
+    def _failure(self, error: Exception) -> DatabaseFailed:
+        if isinstance(error, DatabaseFailed):
+            return error
+        return self._files.main.trouble or failure(self.pages.file.directory, f"{type(error).__name__}: {error}")
+
+    # -- functions
+
+    def _define_functions(self) -> None:
+        """Replace functions. Unlike a check of the text, this also covers defaults, triggers and views."""
+        define: Any = self.raw.create_scalar_function
+        define("random", lambda: self._machine.random.getrandbits(64) - (1 << 63), 0)
+        define("randomblob", self._random_blob, 1)
+        for name, pattern in _NOW.items():
+            define(name, functools.partial(self._now, pattern), 0)
+        for name in _DATES:
+            define(name, functools.partial(self._date, name), 2 if name == "timediff" else -1, deterministic=True)
+        for name in _REFUSED:
+            define(name, functools.partial(_refuse, name))
+
+    def _now(self, pattern: str) -> str:
+        return str(self._machine.now.astimezone(dt.UTC).strftime(pattern))
+
+    def _random_blob(self, length: Any) -> bytes:
+        if not isinstance(length, int) or length > MAX_VALUE_BYTES:
+            raise DatabaseError(f"randomblob needs an integer up to {MAX_VALUE_BYTES}")
+        return bytes(self._machine.random.randbytes(max(1, length)))
+
+    def _date(self, name: str, *arguments: Any) -> Any:
+        """Let SQLite compute a date in a generated column. There it refuses whatever needs a clock or a time zone."""
+        if self._dates is None:
+            self._dates = apsw.Connection(":memory:")
+        create, insert = _date_statements(name, len(arguments))
+        try:
+            return self._dates.execute(create + insert, arguments).fetchall()[0][0]
+        except apsw.SQLError as error:
+            if "non-deterministic" not in str(error):
+                raise DatabaseError(str(error)) from None
+        raise DatabaseError(
+            f"{name}() would use the clock or the time zone of one server; write CURRENT_TIMESTAMP for 'now', "
+            "which is self.now in UTC, and leave out 'localtime' and 'utc'"
+        )
+
+
+@functools.cache
+def _date_statements(name: str, count: int) -> tuple[str, str]:
+    columns = [f"a{number}" for number in range(count)]
+    table, listed = f"{name}_{count}", ", ".join(["id", *columns])
+    return (
+        f"CREATE TABLE IF NOT EXISTS {table} ({listed}, result AS ({name}({', '.join(columns)})), PRIMARY KEY (id));",
+        f"REPLACE INTO {table} ({listed}) VALUES (1{', ?' * count}) RETURNING result",
+    )
+
+
+def _why_refused(name: str) -> str:
+    return f"{name}() can differ between servers; {_REFUSED[name]}"
+
+
+def _refuse(name: str, *_: object) -> None:
+    raise InvalidStatement(_why_refused(name))
+
+
+def _bound(_: object, number: int, value: object) -> Any:
+    """Return a parameter of a type that SQLite lacks as one that it has."""
+    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
+        # So that the order of the texts is that of the times.
+        value = value.astimezone(dt.UTC)
+    if isinstance(value, dt.date | dt.time):
+        return value.isoformat()
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if isinstance(value, enum.Enum) and isinstance(value.value, int | str):
+        return value.value
+    raise TypeError(f"parameter {number} is a {type(value).__name__}; pass a number, a text, bytes, a date or None")
+
+
+# -- SQLite's view of files
+
+
+class _Scratch:
+    """A file that SQLite needs for a while, such as for a large sort."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+
+    def xRead(self, length: int, offset: int) -> bytes:
+        return self._file.read(length, offset)
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        self._file.write(bytes(data), offset)
+
+    def xTruncate(self, size: int) -> None:
+        self._file.truncate(size)
+
+    def xFileSize(self) -> int:
+        return self._file.size
+
+    def xSectorSize(self) -> int:
+        return PAGE_BYTES
+
+    def xDeviceCharacteristics(self) -> int:
+        return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE
+
+    def _nothing(self, *_: object) -> bool:
+        """Nobody else has this file, and it needn't survive a crash."""
+        return False
+
+    xSync = xLock = xUnlock = xCheckReservedLock = xFileControl = xClose = _nothing
+
+
+class _Main(_Scratch):
+    """
+    The file of the database.
+
+    :ivar trouble: the first error. SQLite may report another one for it.
+    """
+
+    def __init__(self, pages: Pages, on_reading: Callable[[], None]) -> None:
+        self.pages, self._on_reading = pages, on_reading
+        self.trouble: DatabaseFailed | None = None
+        self.is_closed = False
+        self._reads = 0
+
+    def xRead(self, length: int, offset: int) -> bytes:
+        self._reads += 1
+        if not self._reads % READS:
+            self._on_reading()
+        number, start = divmod(offset, PAGE_BYTES)
+        if number >= len(self.pages):
+            return b""
+        try:
+            data = self.pages.read(number)[start : start + length]
+        except DatabaseFailed as error:
+            self.trouble = self.trouble or error
+            raise
+        return data if len(data) == length else data + self.xRead(length - len(data), offset + len(data))
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        try:
+            if not self.is_closed:
+                self.pages.write(offset // PAGE_BYTES, bytes(data))
+        except DatabaseFailed as error:
+            self.trouble = self.trouble or error
+            raise
+
+    def xTruncate(self, size: int) -> None:
+        if not self.is_closed:
+            self.pages.truncate(size // PAGE_BYTES)
+
+    def xFileSize(self) -> int:
+        return len(self.pages) * PAGE_BYTES
+
+
+class _Files(apsw.VFS):
+    """All files of one connection."""
+
+    def __init__(self, main: _Main) -> None:
+        self.name, self.main = f"txraft-{next(_numbers)}", main
+        super().__init__(self.name, "")
+
+    def release(self) -> None:
+        """Let go of the pages at once. The garbage collector may never come."""
+        self.unregister()
+        self.main.pages = Pages(MemoryFile())
+
+    def xOpen(self, name: Any, flags: list[int]) -> Any:
+        flags[1] = flags[0]
+        return self.main if flags[0] & apsw.SQLITE_OPEN_MAIN_DB else _Scratch(new_file(self.main.pages.file.directory))
+
+    def xFullPathname(self, name: str) -> str:
+        return name
+
+    def xAccess(self, pathname: str, flags: int) -> bool:
+        return False
+
+    def xDelete(self, filename: str, syncdir: bool) -> None:
+        """A file goes when it is closed."""

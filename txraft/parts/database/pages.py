@@ -1,0 +1,299 @@
+"""
+The bytes of a database: pages in a file without a name, or in memory.
+
+A forked child reads the database as it was at the fork, while the server goes on writing. So a table says where each
+page is in the file. `Pages.freeze` copies that table. As long as the copy lives, a changed page goes to a new place.
+There is no write-ahead log, and so no checkpoint that could block the server.
+
+The table also has a checksum of each page. Damage of the file stops this server before it gets into a result or into a
+snapshot.
+"""
+
+from __future__ import annotations
+
+import _thread
+import errno
+import fcntl
+import os
+import sys
+import tempfile
+import weakref
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from google_crc32c import value as checksum
+
+from txraft.errors import DatabaseFailed
+
+PAGE_BYTES = 4096
+CHUNK_PAGES = 256
+"""A chunk of a snapshot has so many pages."""
+
+MAX_MEMORY_BYTES = 64 << 20
+"""Outside of a server, a larger snapshot is restored to a temporary file."""
+
+_COUNT_BYTES = 8
+_ZEROS = bytes(PAGE_BYTES)
+_FIRST_DESCRIPTOR = 10
+"""A forked child needs the lowest numbers for itself."""
+_SLOW_CLOSE_BYTES = 16 << 20
+
+descriptors: set[int] = set()
+"""Those of all open `DiskFile` objects. A forked child must keep them, since the files have no names."""
+
+
+class MemoryFile:
+    """A file in memory."""
+
+    directory = None
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+
+    @property
+    def size(self) -> int:
+        return len(self.data)
+
+    def read(self, length: int, offset: int) -> bytes:
+        return bytes(self.data[offset : offset + length])
+
+    def write(self, data: bytes, offset: int) -> None:
+        self.data += bytes(max(0, offset - len(self.data)))
+        self.data[offset : offset + len(data)] = data
+
+    def truncate(self, size: int) -> None:
+        del self.data[size:]
+
+
+class DiskFile:
+    """A file without a name. It goes with this object, or with the process. All errors are `DatabaseFailed`."""
+
+    def __init__(self, directory: str) -> None:
+        self.directory, self.size = directory, 0
+        try:
+            with tempfile.TemporaryFile(prefix="database-", dir=directory, buffering=0) as file:
+                self._descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, _FIRST_DESCRIPTOR)
+        except OSError as error:
+            raise self._failed("create", error) from None
+        descriptors.add(self._descriptor)
+        weakref.finalize(self, _close, self._descriptor).atexit = False
+
+    def read(self, length: int, offset: int) -> bytes:
+        try:
+            return os.pread(self._descriptor, length, offset)
+        except OSError as error:
+            raise self._failed("read", error) from None
+
+    def write(self, data: bytes, offset: int) -> None:
+        try:
+            done = os.pwrite(self._descriptor, data, offset)
+            while done < len(data):
+                done += os.pwrite(self._descriptor, data[done:], offset + done)
+        except OSError as error:
+            raise self._failed("write", error) from None
+        if offset + done > self.size:
+            self.size = offset + done
+
+    def truncate(self, size: int) -> None:
+        try:
+            os.ftruncate(self._descriptor, size)
+        except OSError as error:
+            raise self._failed("truncate", error) from None
+        self.size = size
+
+    def _failed(self, verb: str, error: OSError) -> DatabaseFailed:
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        return failure(self.directory, f"cannot {verb} it: {error.strerror}", "Free some space" if is_full else "")
+
+
+File = MemoryFile | DiskFile
+
+
+def new_file(directory: str | None) -> File:
+    """Return an empty file. None: in memory."""
+    return MemoryFile() if directory is None else DiskFile(directory)
+
+
+def failure(directory: str | None, problem: str, advice: str = "") -> DatabaseFailed:
+    """Return the error for trouble with a database's file."""
+    return DatabaseFailed(
+        f"the database's working copy in {directory or 'memory'} has failed: {problem}. "
+        f"{advice or 'Check the disk and the memory of this host'}, and start the server again. "
+        "No data is lost: a start makes a new copy from the snapshot and the log"
+    )
+
+
+def _close(descriptor: int) -> None:
+    descriptors.discard(descriptor)
+    if os.fstat(descriptor).st_size < _SLOW_CLOSE_BYTES or sys.is_finalizing():
+        os.close(descriptor)
+    else:
+        # To free a gigabyte takes longer than an election timeout. `threading` takes locks, which a finalizer can't.
+        _thread.start_new_thread(os.close, (descriptor,))
+
+
+class Pages:
+    """The pages of one database, numbered from 0."""
+
+    def __init__(self, file: File) -> None:
+        self.file = file
+        self._places = array("i")  # Where each page is in the file, in pages. -1: it was never written.
+        self._sums = array("I")
+        self._end = 0
+        self._free = array("i")
+        self._frozen: Pages | None = None  # In a view: what it is a view of.
+        # Views are numbered. Which pages have moved since the newest, and the places that each may still need.
+        self._views: set[int] = set()
+        self._newest = 0
+        self._moved = bytearray()
+        self._retired: deque[tuple[int, array[int]]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def read(self, number: int) -> bytes:
+        """Return a page. :raises DatabaseFailed: it isn't what was written."""
+        place = self._places[number]
+        if place < 0:
+            return _ZEROS
+        page = self.file.read(PAGE_BYTES, place * PAGE_BYTES)
+        if checksum(page) != self._sums[number]:
+            raise failure(self.file.directory, f"page {number + 1} is damaged")
+        return page
+
+    def write(self, number: int, page: bytes) -> None:
+        """Change or add a page."""
+        assert self._frozen is None and len(page) == PAGE_BYTES
+        while number >= len(self._places):
+            self._places.append(-1)
+            self._sums.append(0)
+        place = self._places[number]
+        if place < 0 or (self._views and number < len(self._moved) and not self._moved[number]):
+            self._retire(number)
+            place = self._places[number] = self._allocate()
+        self._sums[number] = checksum(page)
+        self.file.write(page, place * PAGE_BYTES)
+
+    def truncate(self, count: int) -> None:
+        """Keep only so many pages."""
+        for number in range(count, len(self)):
+            self._retire(number)
+        del self._places[count:], self._sums[count:]
+
+    def _retire(self, number: int) -> None:
+        is_held = number < len(self._moved) and not self._moved[number]
+        if self._places[number] >= 0:
+            (self._retired[-1][1] if is_held and self._retired else self._free).append(self._places[number])
+        if is_held:
+            self._moved[number] = True
+
+    def _allocate(self) -> int:
+        while self._retired and self._retired[0][0] < min([*self._views], default=self._newest + 1):
+            self._free += self._retired.popleft()[1]
+        if self._free:
+            return self._free.pop()
+        self._end += 1
+        return self._end - 1
+
+    def freeze(self) -> Pages:
+        """Return a read-only view that never changes. Drop it soon: until then, changed pages take space twice."""
+        if self._frozen is not None:
+            return self
+        view = Pages(self.file)
+        view._places, view._sums, view._frozen = self._places[:], self._sums[:], self
+        self._newest += 1
+        self._views.add(self._newest)
+        self._moved = bytearray(len(self))
+        if self._retired and not self._retired[-1][1]:
+            self._retired.pop()
+        self._retired.append((self._newest, array("i")))
+        weakref.finalize(view, self._views.discard, self._newest).atexit = False
+        return view
+
+    # -- copies
+
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the number of pages, and then the pages. Together these are an ordinary SQLite file."""
+        yield len(self).to_bytes(_COUNT_BYTES)
+        for first in range(0, len(self), CHUNK_PAGES):
+            pages = [*map(self.read, range(first, min(first + CHUNK_PAGES, len(self))))]
+            if not first:
+                # The header counts commits, twice. Servers commit at different moments.
+                pages[0] = b"".join([pages[0][:24], b"\0\0\0\1", pages[0][28:92], b"\0\0\0\1", pages[0][96:]])
+            yield b"".join(pages)
+
+    def extend(self, chunk: bytes) -> None:
+        """Add whole pages at the end."""
+        count = len(chunk) // PAGE_BYTES
+        self.file.write(chunk, self._end * PAGE_BYTES)
+        self._places.extend(range(self._end, self._end + count))
+        self._sums.extend(checksum(chunk[at : at + PAGE_BYTES]) for at in range(0, len(chunk), PAGE_BYTES))
+        self._end += count
+
+    def copy_to(self, file: File, alive: Callable[[], None] = lambda: None) -> Pages:
+        """Return a copy in another file. `alive` is called after each step."""
+        copy, chunks = Pages(file), self.chunks()
+        next(chunks)
+        for chunk in chunks:
+            copy.extend(chunk)
+            alive()
+        return copy
+
+    def describe(self) -> bytes:
+        """Return what `adopt` needs to use these pages in the process that has forked this one."""
+        content = self.file.data if isinstance(self.file, MemoryFile) else b""
+        return b"".join([len(self).to_bytes(_COUNT_BYTES), self._places.tobytes(), self._sums.tobytes(), content])
+
+    @classmethod
+    def adopt(cls, file: File, description: bytes) -> Pages:
+        """Return the pages that a child has written to this file."""
+        pages, at = cls(file), _COUNT_BYTES
+        for table in (pages._places, pages._sums):
+            size = int.from_bytes(description[:_COUNT_BYTES]) * table.itemsize
+            table.frombytes(description[at : at + size])
+            at += size
+        pages._end = max(pages._places, default=-1) + 1
+        if isinstance(file, MemoryFile):
+            file.data[:] = description[at:]
+        else:
+            file.size = pages._end * PAGE_BYTES
+        return pages
+
+
+def page_count(first_chunk: bytes) -> int:
+    """Return how many pages follow the first of `Pages.chunks`. :raises ValueError: it is another chunk."""
+    if len(first_chunk) != _COUNT_BYTES:
+        raise ValueError("the snapshot is malformed: its database has no size")
+    return int.from_bytes(first_chunk)
+
+
+class Receiver:
+    """Makes pages from `Pages.chunks`."""
+
+    def __init__(self, directory: str | None) -> None:
+        self._directory = directory
+        self._pages: Pages | None = None
+        self._count = 0
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all chunks have come."""
+        return self._pages is not None and len(self._pages) == self._count
+
+    def add(self, chunk: bytes) -> None:
+        """:raises ValueError: the chunk doesn't fit."""
+        if self._pages is None:
+            self._count = page_count(chunk)
+            is_large = self._count * PAGE_BYTES > MAX_MEMORY_BYTES
+            self._pages = Pages(new_file(self._directory or (tempfile.gettempdir() if is_large else None)))
+        elif len(chunk) % PAGE_BYTES or len(self._pages) + len(chunk) // PAGE_BYTES > self._count:
+            raise ValueError("the snapshot is malformed: a chunk of its database has the wrong size")
+        else:
+            self._pages.extend(chunk)
+
+    def finish(self) -> Pages:
+        """:raises ValueError: chunks are missing."""
+        if self._pages is None or not self.is_done:
+            raise ValueError("the snapshot is truncated")
+        return self._pages

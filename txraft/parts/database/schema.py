@@ -1,0 +1,185 @@
+"""The tables of a database: how they are made, whether they are as declared, and a digest of their rows."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+import apsw
+import msgspec
+
+from txraft.errors import DatabaseError, InvalidStatement
+from txraft.parts.database.connection import Connection
+from txraft.parts.database.pages import MemoryFile, Pages
+from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, words
+
+LAST_ROWID = (1 << 63) - 1
+"""After a row with this id, SQLite would choose ids at random, or fail as for a full disk. So it is refused."""
+_TOO_LARGE = f"the id {LAST_ROWID} is too large; use a smaller one"
+
+_BYTES_PER_VALUE = 200
+_STEP_BYTES = 64 << 10
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Table(NamedTuple):
+    """
+    A table.
+
+    :ivar rowid: a name of its rowid; empty if it has none.
+    :ivar stored: the columns that aren't computed when they are read.
+    :ivar order: the terms of an ORDER BY for the order in which it is stored.
+    """
+
+    name: str
+    rowid: str
+    stored: list[str]
+    order: str
+
+
+def create(connection: Connection, schema: str) -> None:
+    """Make the tables in an empty database. :raises DatabaseError: the schema is wrong."""
+    connection.own("BEGIN")
+    for sql in _statements(schema):
+        tokens = words(sql)
+        if tokens[0] != "create" or (tokens[1:2] == ["table"] and "as" in tokens[: [*tokens, "("].index("(")]):
+            raise InvalidStatement(
+                f"a schema only declares tables with their columns, indexes, views and triggers, unlike `{shown(sql)}`"
+            )
+        connection.check(sql, ())
+        connection.run(sql, ())
+    connection.own("COMMIT")
+
+
+def _statements(script: str) -> Iterator[str]:
+    start = 0
+    for stop in [*semicolons(script), len(script)]:
+        # The body of a trigger has semicolons, too.
+        if stop == len(script) or apsw.complete(script[start:stop]):
+            if {*words(script[start:stop])} - {";"}:
+                yield script[start:stop]
+            start = stop
+
+
+@functools.cache
+def declared(schema: str) -> Mapping[str, str]:
+    """Return the `objects` that a schema makes. :raises DatabaseError: it is wrong."""
+    with contextlib.closing(Connection(Pages(MemoryFile()))) as connection:
+        create(connection, schema)
+        if not tables(connection):
+            raise InvalidStatement('the schema has no table; write Database("CREATE TABLE ...")')
+        _try_all(connection)
+        return objects(connection)
+
+
+def _try_all(connection: Connection) -> None:
+    """SQLite finds mistakes in views, triggers and foreign keys only when a statement uses them."""
+    for table in tables(connection):
+        name, same = quoted(table.name), ", ".join(f"{each} = {each}" for each in _settable(connection, table))
+        if not lower(table.name).startswith("sqlite_"):
+            for sql in (f"INSERT INTO {name} DEFAULT VALUES", f"UPDATE {name} SET {same}", f"DELETE FROM {name}"):
+                connection.check(sql, ())
+    for (view,) in connection.own("SELECT name FROM sqlite_schema WHERE type = 'view'"):
+        connection.check(f"SELECT * FROM {quoted(view)}", ())
+
+
+def _settable(connection: Connection, table: Table) -> list[str]:
+    return [quoted(row[1]) for row in connection.own(f"PRAGMA table_info({quoted(table.name)})")]
+
+
+def objects(connection: Connection) -> dict[str, str]:
+    """Return the `canonical` definition of each table, index, view and trigger, by names such as `table orders`."""
+    rows = connection.own("SELECT type, name, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'")
+    return dict(sorted((f"{kind} {lower(name)}", canonical(sql)) for kind, name, sql in rows))
+
+
+def tables(connection: Connection) -> list[Table]:
+    """Return all tables, by name. :raises InvalidStatement: the columns of one hide its rowid."""
+    found = []
+    for _, name, kind, _, has_no_rowid, _ in sorted(connection.own("PRAGMA main.table_list")):
+        if kind != "table" or name == "sqlite_schema":
+            continue
+        columns = connection.own(f"PRAGMA table_xinfo({quoted(name)})")
+        stored = [row[1] for row in columns if row[6] != 2]
+        if has_no_rowid:
+            keys = [row for row in connection.own(f"PRAGMA index_xinfo({quoted(name)})") if row[5]]
+            order = ", ".join(f"{quoted(row[2])} COLLATE {quoted(row[4])}{' DESC' * row[3]}" for row in keys)
+            found.append(Table(name, "", stored, order))
+            continue
+        free = [each for each in ("rowid", "_rowid_", "oid") if each not in [lower(row[1]) for row in columns]]
+        if not free:
+            raise InvalidStatement(f"{name} has the columns rowid, _rowid_ and oid; rename one of them")
+        found.append(Table(name, free[0], stored, free[0]))
+    return found
+
+
+def guard_rowids(connection: Connection) -> None:
+    """Let statements fail that would store `LAST_ROWID`."""
+    for number, table in enumerate(tables(connection)):
+        for event in ("INSERT", "UPDATE") if table.rowid and table.name != "sqlite_sequence" else ():
+            connection.own(
+                f"CREATE TEMP TRIGGER txraft_{event}_{number} AFTER {event} ON main.{quoted(table.name)} "
+                f"WHEN new.{table.rowid} = {LAST_ROWID} BEGIN SELECT RAISE(ABORT, '{_TOO_LARGE}'); END"
+            )
+
+
+def has_deferred_keys(connection: Connection) -> bool:
+    """Return whether a foreign key may be checked only at the end of a transaction."""
+    return any("deferred" in words(sql) for sql in objects(connection).values())
+
+
+def require_migrated(connection: Connection, schema: str) -> None:
+    """:raises ValueError: the tables aren't as this schema declares them, or a row breaks a rule."""
+    wanted, found = declared(schema), objects(connection)
+    problems = [
+        _difference(found.get(name), wanted.get(name))
+        for name in sorted({*wanted, *found})
+        if found.get(name) != wanted.get(name)
+    ]
+    if problems:
+        raise ValueError(f"after the migration, the database isn't as the class declares it: {'; '.join(problems)}")
+    for name, rowid, parent, _ in connection.own("SELECT * FROM pragma_foreign_key_check LIMIT 1"):
+        raise ValueError(f"after the migration, row {rowid} of {name} refers to a missing row of {parent}")
+    for table in tables(connection):
+        column = "seq" if table.name == "sqlite_sequence" else table.rowid
+        if column and connection.own(f"SELECT 1 FROM {quoted(table.name)} WHERE {column} = {LAST_ROWID}"):
+            raise ValueError(f"after the migration, {table.name} has a row for which {_TOO_LARGE}")
+
+
+def _difference(found: str | None, wanted: str | None) -> str:
+    if found and wanted:
+        return f"it has `{found}` instead of `{wanted}`"
+    return f"it lacks `{wanted}`" if wanted else f"it still has `{found}`"
+
+
+def digests(connection: Connection, progress: Callable[[int], None]) -> dict[str, bytes]:
+    """Return a digest of each table. It depends on the rows and their ids, and not on how SQLite has stored them."""
+    found = {}
+    for table in tables(connection):
+        columns = [*filter(None, [table.rowid]), *map(quoted, table.stored)]
+        try:
+            found[lower(table.name)] = _digest(connection, table, columns, progress)
+        except DatabaseError:
+            # A text isn't UTF-8, as after CAST(x'ff' AS TEXT).
+            columns = [f"iif(typeof({each}) = 'text', 't' || hex({each}), {each})" for each in columns]
+            found[lower(table.name)] = _digest(connection, table, columns, progress)
+    return found
+
+
+def _digest(connection: Connection, table: Table, columns: list[str], progress: Callable[[int], None]) -> bytes:
+    digest, data, count = hashlib.blake2b(digest_size=16), bytearray(), 0
+    sql = f"SELECT {', '.join(columns)} FROM {quoted(table.name)} ORDER BY {table.order}"
+    with contextlib.closing(connection.stream(sql, ())) as rows:  # type: ignore[type-var]
+        for row in rows:
+            data += _encode(row)
+            count += 1
+            if len(data) >= _STEP_BYTES:
+                digest.update(data)
+                progress(count * len(columns) + len(data) // _BYTES_PER_VALUE)
+                data, count = bytearray(), 0
+    progress(count * len(columns))
+    digest.update(data)
+    return digest.digest()

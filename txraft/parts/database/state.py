@@ -1,0 +1,115 @@
+"""`Database`: the class that a machine has as a part. `txraft.parts.database.store` does the work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+import msgspec
+
+from txraft import Machine
+from txraft.errors import DatabaseError, InvalidStatement
+
+if TYPE_CHECKING:
+    from txraft.parts.database.store import Store
+
+T = TypeVar("T")
+
+MAX_BYTES = 4 << 30
+MIN_BYTES = 64 << 10
+
+
+class Database(Machine):
+    """
+    SQL tables in a machine. It needs `pip install 'txraft[sql]'` on the servers.
+
+        class Shop(Machine):
+            db: Database = Database("CREATE TABLE orders (id INTEGER PRIMARY KEY, amount INTEGER)")
+
+    Each command of such a machine is a transaction: if it raises an exception, nothing has changed. For that, the
+    machine's other attributes must be immutable, or txraft's parts. Clients can't send SQL.
+
+    :param schema: CREATE statements for the tables, indexes, views and triggers. A change needs a `@migration`.
+    :param max_bytes: a command fails if it makes the database larger than this. A change needs a new `version` of the
+        machine.
+    """
+
+    def __init__(self, schema: str = "", *, max_bytes: int = MAX_BYTES) -> None:
+        if not isinstance(schema, str) or not schema.strip():
+            raise TypeError('a Database needs its schema as a text; write `db: Database = Database("CREATE TABLE …")`')
+        if type(max_bytes) is not int or not MIN_BYTES <= max_bytes < 1 << 42:
+            raise ValueError(f"max_bytes is {max_bytes!r}; pass a whole number from {MIN_BYTES} on, and below 4 TiB")
+        vars(self)["_txraft_declared"] = schema, max_bytes
+
+    @overload
+    def execute(self, sql: str, parameters: Sequence[object] | dict[str, Any] = ()) -> list[tuple[Any, ...]]: ...
+    @overload
+    def execute(self, sql: str, parameters: Sequence[object] | dict[str, Any] = (), *, into: type[T]) -> list[T]: ...
+    def execute(self, sql: str, parameters: Any = (), *, into: Any = None) -> list[Any]:
+        """
+        Run one statement, and return all its rows. A query can only read.
+
+        :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times, decimals and UUIDs become texts, and
+            members of enums become their values.
+        :param into: a dataclass or a struct. Each row becomes an object of it, with a field for each column's name.
+        :raises ConstraintError: the statement would break a constraint.
+        :raises InvalidStatement: the SQL is wrong, or not allowed here.
+        :raises DatabaseError: the statement has failed for another reason, or a query has taken too long.
+        """
+        if type(sql) is not str or type(parameters) is not tuple:
+            sql, parameters = _plain(sql, parameters)
+        undo = self._txraft_undo
+        if undo.depth:
+            rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
+        else:
+            rows, statement = self._outside(sql, parameters)
+        return rows if into is None else _converted(rows, statement.columns, into)
+
+    def executemany(self, sql: str, parameters: Iterable[Sequence[object] | dict[str, Any]]) -> None:
+        """Run one statement for each tuple or dict of parameters. See `execute`."""
+        if isinstance(parameters, set | frozenset):
+            raise InvalidStatement("the order of a set differs between servers; pass sorted(...)")
+        for each in parameters:
+            self.execute(sql, each)
+
+    def _outside(self, sql: str, parameters: Any) -> Any:
+        """Run a statement outside of a command. In a test, it is a transaction of its own."""
+        store = vars(self).get("txraft store")
+        if store is None:
+            raise TypeError("a Database works only as a part; write `db: Database = Database(...)` in a Machine")
+        transactions: Any = self._txraft_undo
+        return transactions.unless_served(store.execute, sql, parameters)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the database's `bytes`, `max_bytes`, and the `file_bytes` of this server's working copy."""
+        return dict(vars(self)["txraft store"].sizes())
+
+    def _txraft_new_store(self) -> Store:
+        """See `txraft.typed.stores`."""
+        try:
+            from txraft.parts.database.store import Store
+        except ModuleNotFoundError as error:
+            if error.name != "apsw":
+                raise
+            raise ModuleNotFoundError("a Database needs apsw: pip install 'txraft[sql]'", name="apsw") from None
+        return Store(self)
+
+
+def _plain(sql: Any, parameters: Any) -> tuple[str, Any]:
+    if not isinstance(sql, str):
+        raise InvalidStatement(f"the statement is a {type(sql).__name__}; pass a text")
+    if not isinstance(parameters, tuple | list | dict):
+        raise InvalidStatement(
+            f"the parameters are a {type(parameters).__name__}; pass a tuple such as `(name,)`, a list or a dict"
+        )
+    return str.__str__(sql), dict(parameters) if isinstance(parameters, dict) else tuple(parameters)
+
+
+def _converted(rows: list[Any], columns: Sequence[str], into: Any) -> list[Any]:
+    if len({*columns}) < len(columns):
+        raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
+    try:
+        return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
+    except msgspec.ValidationError as error:
+        name = getattr(into, "__name__", into)
+        raise DatabaseError(f"a row with the columns {', '.join(columns)} is no {name}: {error}") from None

@@ -1,0 +1,383 @@
+"""
+The database of one machine: its transactions, limits, snapshots and migrations. See `txraft.typed.stores.Store`.
+
+A commit of SQLite costs more than a command. So commands share a transaction of SQLite, and each has a savepoint in it.
+Nothing may end that transaction unasked: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
+interrupted. If it ends all the same, this server stops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import apsw
+from twisted.logger import Logger
+
+from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
+from txraft.parts.database import schema
+from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
+from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
+from txraft.parts.database.tokens import shown
+
+QUERY_S = 0.05
+"""A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
+QUERY_WALL_S = 1.0
+"""The same for a query that waits for the disk."""
+SLOW_S = 0.1
+"""A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
+LOG_PAUSE_S = 10.0
+
+SHARING = 500
+SHARED_BYTES = 32 << 20
+"""So many commands share a transaction, unless SQLite needs this much more memory for their old pages."""
+
+_log = Logger()
+
+
+class Store:
+    """
+    See `txraft.typed.stores.Store`. The tables are made at the first use.
+
+    :param part: has `now` and `random`, and `_txraft_declared` with the schema and the limit of the class.
+    """
+
+    libraries = (("SQLite", VERSION),)
+    receiver = Receiver
+    new_file = staticmethod(new_file)
+    descriptors = descriptors
+
+    def __init__(self, part: Any) -> None:
+        self.directory: str | None = None
+        self.trouble: DatabaseFailed | None = None
+        self.on_trouble: Callable[[DatabaseFailed], None] | None = None
+        self.is_active = True
+        self._part = part
+        self._connection: Connection | None = None
+        self._max_bytes: int | None = None
+        self._depth = self._marked = 0  # The savepoints of the command, and how many of them SQLite knows.
+        self._sharing = self._memory_bytes = 0  # The commands in SQLite's transaction, and the memory before them.
+        self._used_pages = 0  # Before this command. It may be too low if that is within the limit.
+        self._is_migrating = self._is_query = self._has_deferred_keys = False
+        self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
+        self._began: tuple[float, float] | None = None
+        self._log_at = 0.0
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Store:
+        other = memo[id(self)] = Store(None)
+        other._part, other._max_bytes = copy.deepcopy(self._part, memo), self._max_bytes
+        if self._connection is not None:
+            other.install(self.freeze().copy_to(new_file(self._connection.pages.file.directory)))
+        return other
+
+    # -- the connection
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection is not None
+
+    @property
+    def connection(self) -> Connection:
+        """:raises DatabaseFailed: this server has had trouble with the database."""
+        if self.trouble is not None:
+            raise self.trouble.with_traceback(None)
+        if self._connection is None:
+            self.create(self._part._txraft_declared[0])
+        assert self._connection is not None
+        return self._connection
+
+    def declared(self) -> tuple[str, int, dict[str, str]]:
+        text, max_bytes = self._part._txraft_declared
+        return text, max_bytes, dict(schema.declared(text))
+
+    def create(self, text: str) -> None:
+        with self._guarded():
+            pages = Pages(new_file(self.directory))
+            with contextlib.closing(Connection(pages)) as connection:
+                schema.create(connection, text)
+        # Each server reads the schema from the file, as after a restart. The order of indexes may decide a plan.
+        self.install(pages)
+
+    def install(self, pages: Pages) -> None:
+        self._disconnect()
+        with self._guarded():
+            connection = self._connection = Connection(pages, self._part)
+            schema.guard_rowids(connection)
+            self._has_deferred_keys = schema.has_deferred_keys(connection)
+            self._used_pages = self._count_used(connection)
+        connection.is_late = self._is_late
+
+    def detach(self) -> Pages:
+        pages = self._flushed().pages
+        self._disconnect()
+        return pages
+
+    def close(self) -> None:
+        self.trouble = self.trouble or DatabaseFailed("this server has stopped, or has another class by now")
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        self._marked = self._sharing = 0
+        if connection is not None:
+            connection.close()
+
+    def fail(self, error: DatabaseFailed) -> DatabaseFailed:
+        if self.trouble is None:
+            self.trouble = DatabaseFailed(str(error))
+            if self.on_trouble is not None:
+                self.on_trouble(self.trouble)
+        return error
+
+    @contextlib.contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except DatabaseFailed as error:
+            self.fail(error)
+            raise
+
+    # -- statements
+
+    def execute(self, sql: str, parameters: Any) -> tuple[list[Any], Statement]:
+        """Run a statement of the machine's. Return its rows, and what is known of it."""
+        connection = self._connection
+        if connection is None or self.trouble is not None:
+            connection = self.connection
+        try:
+            statement = connection.checked.get(sql) or connection.check(sql, parameters)
+            if statement.writes and not self._is_migrating:
+                self._prepare_write(connection, statement, sql)
+            return connection.run(sql, parameters), statement
+        except DatabaseFailed as error:
+            self.fail(error)
+            raise
+        except BaseException as error:
+            if (self._marked or self._sharing or self._is_migrating) and not connection.raw.in_transaction:
+                raise self.fail(failure(self.directory, f"SQLite has ended its transaction at {error!r}")) from error
+            if isinstance(error, Interrupted):
+                raise too_slow(sql) from None
+            raise
+
+    def _prepare_write(self, connection: Connection, statement: Statement, sql: str) -> None:
+        if statement.changes_schema:
+            raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")
+        if not self._depth:
+            why = "only a @command or wake can write, and not a query"
+            if not self.is_active:
+                why = "the active version has no database yet; use it after `if self.version >= ...`"
+            raise InvalidStatement(f"{why}, in `{shown(sql)}`")
+        if not (self._sharing or self._marked):
+            connection.own("BEGIN")
+            self._memory_bytes = apsw.memory_used()
+        while self._marked < self._depth:
+            connection.own("SAVEPOINT s")
+            self._marked += 1
+            if self._has_deferred_keys:
+                self._had_broken_keys[self._marked] = _has_broken_keys(connection)
+
+    # -- transactions
+
+    def begin(self, depth: int) -> None:
+        if self.trouble is not None:
+            raise self.trouble.with_traceback(None)
+        self._depth = depth
+        if depth == 1 and self._connection is not None:
+            self._began = None
+            # It would tell of an earlier command, which a restarted server hasn't run.
+            self._connection.raw.set_last_insert_rowid(0)
+
+    def commit(self, depth: int) -> None:
+        if self._marked == depth or self.trouble is not None:
+            connection = self.connection
+            try:
+                self._require_valid(connection, depth)
+                self._release(connection)
+            except DatabaseFailed as error:
+                self.fail(error)
+                raise
+        self._depth = depth - 1
+
+    def rollback(self, depth: int) -> None:
+        self._depth = depth - 1
+        connection = self.connection if self.trouble is not None else self._connection
+        if self._marked == depth and connection is not None:
+            with self._guarded():
+                if depth == 1 and not self._sharing:
+                    self._marked = 0
+                    self._end(connection, "ROLLBACK")
+                else:
+                    connection.own("ROLLBACK TO s")
+                    self._release(connection)
+
+    def _release(self, connection: Connection) -> None:
+        connection.own("RELEASE s")
+        self._marked -= 1
+        if not self._marked:
+            self._sharing += 1
+            is_large = apsw.memory_used() > self._memory_bytes + SHARED_BYTES
+            if self._sharing >= SHARING or is_large or type(connection.pages.file) is MemoryFile:
+                self._end(connection, "COMMIT")
+
+    def _end(self, connection: Connection, how: str) -> None:
+        connection.own(how)
+        self._sharing = 0
+        if type(connection.pages.file) is MemoryFile:
+            # After a rollback, the cache has leftovers in free pages. They would make the bytes depend on restarts.
+            connection.raw.release_memory()
+
+    def _flushed(self) -> Connection:
+        """Return the connection after all commands are in its pages."""
+        connection = self.connection
+        if self._sharing:
+            with self._guarded():
+                self._end(connection, "COMMIT")
+        return connection
+
+    def _require_valid(self, connection: Connection, depth: int) -> None:
+        """Check what a commit would check, and the size. SQLite's own limit would fail like a full disk."""
+        if self._has_deferred_keys and _has_broken_keys(connection) and not self._had_broken_keys[depth]:
+            raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
+        max_bytes, used = self.max_bytes, 0
+        if connection.own("PRAGMA page_count")[0][0] * PAGE_BYTES > max_bytes:
+            used = self._count_used(connection)
+            if used * PAGE_BYTES > max_bytes and used > self._used_pages:
+                raise DatabaseError(
+                    f"the database is full: it would have {used * PAGE_BYTES} bytes, and max_bytes is {max_bytes}; "
+                    "delete rows, or raise max_bytes and the machine's version"
+                )
+        if depth == 1:
+            self._used_pages = used
+
+    def _count_used(self, connection: Connection) -> int:
+        return int(connection.own("PRAGMA page_count")[0][0] - connection.own("PRAGMA freelist_count")[0][0])
+
+    @property
+    def max_bytes(self) -> int:
+        """The limit of the active version."""
+        return int(self._max_bytes or self._part._txraft_declared[1])
+
+    def limit(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        if self._connection is not None:
+            with self._guarded():
+                self._used_pages = self._count_used(self.connection)
+
+    def sizes(self) -> dict[str, float]:
+        """Return the bytes that count for the limit, that limit, and the size of the file."""
+        if self._connection is None or self.trouble is not None:
+            return {}
+        with self._guarded():
+            used_bytes = self._count_used(self._connection) * PAGE_BYTES
+        return {"bytes": used_bytes, "max_bytes": self.max_bytes, "file_bytes": self._connection.pages.file.size}
+
+    # -- time
+
+    def begin_query(self) -> None:
+        self._is_query, self._began = True, None
+
+    def end_query(self) -> None:
+        self._is_query = False
+
+    def _is_late(self) -> bool:
+        """The time counts from the first call, so a quick command or query never reads a clock."""
+        if not (self._is_query or self._depth) or self._connection is None:
+            return False
+        cpu_s, wall_s = time.thread_time(), time.monotonic()
+        self._began = self._began or (cpu_s, wall_s)
+        if self._is_query:
+            return cpu_s - self._began[0] > QUERY_S or wall_s - self._began[1] > QUERY_WALL_S
+        if wall_s - self._began[1] > SLOW_S and wall_s >= self._log_at:
+            self._log_at = wall_s + LOG_PAUSE_S
+            _log.warn(
+                "a command has run for {seconds:.1f} s, in which this server does nothing else; it is at `{sql}`. "
+                "Add an index, or change fewer rows in one command",
+                seconds=wall_s - self._began[1],
+                sql=shown(self._connection.sql),
+            )
+        return False
+
+    @contextlib.contextmanager
+    def reading(self, may_try: bool = False) -> Iterator[Connection]:
+        """
+        Give an operator the connection, with the time limit of a query.
+
+        :param may_try: writes are possible, and all of them are undone.
+        """
+        connection = self._flushed() if may_try else self.connection
+        with self._guarded():
+            if may_try:
+                connection.own("BEGIN")
+            self.begin_query()
+            try:
+                yield connection
+            except Interrupted:
+                raise too_slow(connection.sql) from None
+            finally:
+                self.end_query()
+                if may_try and connection.raw.in_transaction:
+                    self._end(connection, "ROLLBACK")
+
+    def repair(self, sql: str) -> int:
+        self.execute(sql, ())
+        return self.connection.raw.changes()
+
+    # -- snapshots and digests. A forked child uses only a view, and never the server's connection
+
+    def freeze(self) -> Pages:
+        return self._flushed().pages.freeze()
+
+    def chunks(self) -> Iterator[bytes]:
+        return self._chunks(self.freeze())
+
+    def _chunks(self, view: Pages) -> Iterator[bytes]:
+        with self._guarded():
+            yield from view.chunks()
+
+    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        with self._guarded(), contextlib.closing(Connection(self.freeze())) as connection:
+            return schema.digests(connection, progress)
+
+    # -- migrations
+
+    def begin_migration(self, old: Pages | None, file: File, alive: Callable[[], None]) -> None:
+        self._disconnect()
+        self.directory = file.directory
+        connection = self._connection = Connection(old.copy_to(file, alive) if old else Pages(file), self._part)
+        if old is None:
+            schema.create(connection, self._part._txraft_declared[0])
+        # With foreign keys, to replace a table would delete the rows that refer to it. They are checked at the end.
+        connection.own("PRAGMA foreign_keys=OFF")
+        connection.own("PRAGMA journal_mode=TRUNCATE")
+        connection.own("BEGIN")
+        self._is_migrating = True
+
+    def end_migration(self, alive: Callable[[], None]) -> bytes:
+        def show_life() -> bool:
+            alive()
+            return False
+
+        connection = self.connection
+        connection.is_late = show_life
+        schema.require_migrated(connection, self._part._txraft_declared[0])
+        connection.own("COMMIT")
+        self._is_migrating = False
+        return connection.pages.describe()
+
+    def adopt(self, file: File, description: bytes) -> None:
+        self.install(Pages.adopt(file, description))
+
+
+def _has_broken_keys(connection: Connection) -> bool:
+    return bool(connection.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
+
+
+def too_slow(sql: str) -> DatabaseError:
+    """Return the error of a query that was interrupted."""
+    return DatabaseError(
+        f"the query was interrupted after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile; "
+        f"add an index or a LIMIT for `{shown(sql)}`"
+    )

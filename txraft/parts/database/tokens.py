@@ -1,0 +1,62 @@
+"""The words of SQL text, as far as txraft needs them. SQLite does the parsing."""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Iterator
+
+_LETTER = r"[A-Za-z0-9_$\x80-\U0010ffff]"
+_TOKEN = re.compile(
+    rf"""
+    (?P<comment> --[^\n]* | /\*.*?(?:\*/|\Z) )
+    | (?:'[^']*')+ | (?:"[^"]*")+ | (?:`[^`]*`)+ | \[[^\]]*\]
+    | [$@:\#] (?:{_LETTER}|::)+ (?:\([^\s)]*\))?
+    | {_LETTER}+ | <= | >= | <> | != | == | \|\| | ->> | -> | << | >> | [^ \t\n\f\r]
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_PLAIN_NAME = re.compile(f"{_LETTER}+")
+_SHOWN = 200
+
+
+def lower(name: str) -> str:
+    """Return a name in lower case. SQLite knows only the case of ASCII."""
+    return name.translate(_LOWER)
+
+
+def words(sql: str) -> list[str]:
+    """Return the tokens without comments, in lower case. Texts keep their case, and all keep their quotes."""
+    return [each[0] if each[0][0] == "'" else lower(each[0]) for each in _TOKEN.finditer(sql) if not each["comment"]]
+
+
+def semicolons(sql: str) -> Iterator[int]:
+    """Yield the position after each semicolon that is neither in quotes nor in a comment."""
+    return (each.end() for each in _TOKEN.finditer(sql) if each[0] == ";")
+
+
+def canonical(sql: str) -> str:
+    """Return a text that stays the same if only spaces, comments, case or the quotes of names change. It is stored."""
+    text = ""
+    for word in map(_unquoted, words(sql)):
+        text += word if not text or word in ",)." or text[-1] in "(." else f" {word}"
+    return text
+
+
+def _unquoted(word: str) -> str:
+    if word[0] not in '"`[' or len(word) < 2:
+        return word
+    name = word[1:-1] if word[0] == "[" else word[1:-1].replace(word[0] * 2, word[0])
+    return name if _PLAIN_NAME.fullmatch(name) else quoted(name)
+
+
+def quoted(name: str) -> str:
+    """Return a name as SQL."""
+    return '"{}"'.format(name.replace('"', '""'))
+
+
+def shown(sql: str) -> str:
+    """Return a statement for a message: one short line."""
+    line = " ".join(sql[: 10 * _SHOWN].split())
+    return line if len(line) <= _SHOWN else f"{line[:_SHOWN]}..."

@@ -1,0 +1,64 @@
+"""What a server does for a machine with a `Database`: it gives its files a place, and stops if they fail."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from twisted.application.service import Service
+from twisted.internet.defer import Deferred, fail
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from txraft.errors import ChildFailed, DatabaseFailed
+from txraft.node import RaftNode
+from txraft.node.forking import Forker, IForker, Job
+from txraft.typed.stores import Files
+
+
+def files_of(machine: object) -> Files | None:
+    """Return the files of a state machine; None if it has none."""
+    files = getattr(machine, "txraft_files", None)
+    return files if isinstance(files, Files) else None
+
+
+class MachineFiles(Service):
+    """Start this before the node, so that it stops after the node's last snapshot."""
+
+    def __init__(self, files: Files, directory: str, node: RaftNode, reactor: Any) -> None:
+        self._files, self._node, self._reactor, self._pid = files, node, reactor, os.getpid()
+        files.keep_in(os.path.abspath(directory))
+        files.on_trouble = self._on_trouble
+
+    def _on_trouble(self, error: DatabaseFailed) -> None:
+        # A command stops the server at once. A query may be the first to notice, and its exception stops nothing.
+        if os.getpid() == self._pid:
+            self._reactor.callLater(0, self._node.fail_with, error)
+
+    def stopService(self) -> None:
+        """Free the files. The process of an embedded server goes on."""
+        super().stopService()
+        self._files.use(None)
+
+
+@implementer(IForker)
+class HoldingForker:
+    """Lets each child read the rows as they were at its fork, while the server goes on writing."""
+
+    def __init__(self, reactor: Any, silence_s: float, files: Files) -> None:
+        self._forker, self._files = Forker(reactor, silence_s, files.descriptors), files
+
+    def run(self, job: Job) -> Deferred[bytes | None]:
+        try:
+            held = [self._files.hold()]
+        except DatabaseFailed as error:
+            return fail(ChildFailed(str(error), DatabaseFailed.__name__))
+        return self._forker.run(job).addBoth(self._ended, held.clear)
+
+    def _ended(self, result: Any, release: Callable[[], None]) -> Any:
+        release()
+        error = result.value if isinstance(result, Failure) else None
+        if isinstance(error, ChildFailed) and error.raised == DatabaseFailed.__name__ and self._files.store:
+            self._files.store.fail(DatabaseFailed(str(error).partition(": ")[2]))
+        return result
