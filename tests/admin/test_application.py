@@ -165,7 +165,11 @@ def test_command_without_an_answer_is_not_repeated(site):
     site.addresses.append(f"{site.other.settings.server_id}:29998")
     site.servers.lose_answer_of = "/v1/call"
     status, _, err = site.raftctl("call deposit ann 20")
-    assert (status, err.startswith("Outcome of a command unknown"), "Look at the state before" in err) == (1, True, True)
+    assert (status, err.startswith("Outcome of a command unknown"), "Look at the state before" in err) == (
+        1,
+        True,
+        True,
+    )
     site.servers.lose_answer_of = "/v1/call"
     assert site.raftctl("call balance ann") == (0, "20", "")
 

@@ -345,9 +345,11 @@ def test_the_type_decides_what_a_text_means(kind, text, in_query, by_hand):
     [
         (("ann", 20), 'deposit("ann", 20)'),
         (("é\n\x1b\x9b\u202e", 2**70), f'deposit("é\\n\\u001b\\u009b\\u202e", {2**70})'),
-        (("a" * 10**6, 1), 'deposit("' + "a" * 199 + "...)"),
+        (("a" * 10**4, 1), 'deposit("' + "a" * 199 + "...)"),
+        (("a" * 10**6, 1), "deposit(... 1,000,026 bytes)"),
+        (("a" * 10**6, 2**70), "deposit(... 1,000,049 bytes)"),
     ],
-    ids=["plain", "control characters", "long"],
+    ids=["plain", "control characters", "long", "huge", "huge JSON"],
 )
 def test_call_is_shown_as_people_write_it(arguments, text):
     assert show_call(encode_call(Bank.deposit, arguments, {})) == text

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from txraft.admin.application import Application
 from txraft.admin.coordination import Coordination
+from txraft.admin.entries import call_in, without_secrets
 from txraft.admin.method_counts import MethodCounts
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
@@ -189,7 +190,8 @@ class Operations:
         Return up to `count` entries from index `first` on, or the last ones if `first` is None.
 
         Each has `index`, `term`, `kind`, `time_ms` and `bytes`. With `payloads`, each also has `payload`: the first
-        `MAX_PAYLOAD_BYTES` of the data as text, with backslash escapes for bytes that aren't UTF-8.
+        `MAX_PAYLOAD_BYTES` of the data as text, with backslash escapes for bytes that aren't UTF-8. A command of a
+        typed machine then also has `call`, such as `deposit("ann", 20)`.
 
         :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
         :raises Stopped: the server hasn't started.
@@ -527,7 +529,11 @@ def _no_snapshot(failure: Failure) -> NoReturn:
 
 def _entry(index: int, term: int, kind: EntryKind, time_ms: int, command: bytes, payloads: bool) -> Answer:
     entry = {"index": index, "term": term, "kind": kind.name.lower(), "time_ms": time_ms, "bytes": len(command)}
-    return entry | {"payload": _text(command[:MAX_PAYLOAD_BYTES])} if payloads else entry
+    if payloads:
+        entry["payload"] = _text(without_secrets(kind, command)[:MAX_PAYLOAD_BYTES])
+        if call := call_in(kind, command):
+            entry["call"] = call
+    return entry
 
 
 def _text(value: object) -> str:

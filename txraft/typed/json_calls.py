@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from txraft.errors import CommandFailed
-from txraft.typed.calls import decode_outcome, encode_call, error_parts, signature_of, unwrap
+from txraft.typed.calls import decode_outcome, encode_call, error_in, error_parts, signature_of, unwrap
 from txraft.typed.description import MethodInfo, ParameterInfo, quoted, suggestion
 from txraft.typed.encoding import Codec, is_deep
 from txraft.typed.json_types import Mismatch, from_json, from_text
 from txraft.typed.json_values import dumps, printable, readable
+from txraft.typed.machine import EPOCH
 from txraft.typed.narrowing import narrow
 from txraft.typed.parts import LEADER
 from txraft.typed.versions import FROM_LEADER
 
-_any = Codec(Any)
+MAX_SHOWN_BYTES = 16 << 10
+"""Of a longer call, only the name and the size are shown."""
+
+_any, _call = Codec(Any), Codec(list[Any])
+# An array in msgpack or in JSON, and the tag, which is its first item.
+_BEGINNING = re.compile(
+    r'(?:(?:[\x91-\x9f]|\xdc..)(?:[\xa0-\xbf]|\xd9.)|\xc1\[")([\w.:\x80-\xff]+)/(?:\d+/[0-9a-f]{8}|long)', re.DOTALL
+)
 _TAG = re.compile(rf"((?:[^\W\d]\w*\.)*(?:{LEADER})?[^\W\d]\w*)/(\d{{1,4}})/[0-9a-f]{{8}}")
 
 
@@ -163,15 +172,38 @@ def show_call(call: bytes, limit: int = 200) -> str | None:
     """
     call = call.removeprefix(FROM_LEADER)
     try:
+        if len(call) > MAX_SHOWN_BYTES:
+            # A page of the log may have a thousand of these, and to decode all of them would stall the server.
+            found = _BEGINNING.match(call[:300].decode("latin-1"))
+            name = found[1].encode("latin-1").decode().replace(LEADER, "") if found else ""
+            return f"{printable(name)}(... {len(call):,} bytes)" if name else None
         call = (not is_deep(call) and unwrap(call)) or call
-        parts = None if is_deep(call) else _any.decode_exactly(call)
+        tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
     except (ValueError, TypeError, RecursionError):
         return None
-    found = isinstance(parts, list) and parts and isinstance(parts[0], str) and _TAG.fullmatch(parts[0])
-    if not found or not parts or int(found[2]) != len(parts) - 1:
+    found = _TAG.fullmatch(tag) if isinstance(tag, str) else None
+    if not found or int(found[2]) != len(arguments):
         return None
-    text = readable(dumps(_beginning(parts[1:], [limit])))[1:-1]
+    text = readable(dumps(_beginning(arguments, [limit])))[1:-1]
     return f"{found[1].replace(LEADER, '')}({text if len(text) <= limit else text[:limit] + '...'})"
+
+
+def show_time(time_ms: int) -> str:
+    """Return the time of an entry, such as `2030-12-31T23:59:00.123Z`."""
+    try:
+        return (EPOCH + dt.timedelta(milliseconds=time_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    except OverflowError:
+        return f"{time_ms} ms after 1970"
+
+
+def show_outcome(outcome: bytes) -> str | None:
+    """Return an outcome as people read it: a result as JSON, or an exception. None if these bytes aren't one."""
+    try:
+        if outcome[:1] == b"=":
+            return readable(dumps(_any.decode_exactly(outcome[1:])))
+        return printable(error_in(outcome)) if outcome[:1] == b"!" else None
+    except (ValueError, TypeError, RecursionError):
+        return None
 
 
 def _beginning(value: Any, left: list[int]) -> Any:

@@ -16,6 +16,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from txraft.admin.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
@@ -130,7 +131,8 @@ def _apply_all(
 
 def _command_at(runs: Sequence[EntryRun], index: int) -> str:
     run = next(run for run in runs if index <= run.last_index)
-    return repr(run.commands[index - run.first_index][:_SHOWN_BYTES])
+    data = run.commands[index - run.first_index]
+    return call_in(run.kind, data) or repr(without_secrets(run.kind, data)[:_SHOWN_BYTES])
 
 
 def without(runs: Sequence[EntryRun], skipped: Collection[int]) -> list[EntryRun]:

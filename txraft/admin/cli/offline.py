@@ -10,14 +10,19 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
+from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressBar
 from txraft.admin.cli.tables import printable
+from txraft.admin.entries import call_in, without_secrets
 from txraft.config.keys import KEYS
+from txraft.config.reading import load_config
+from txraft.config.sources import default_file, from_environment
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
 from txraft.sessions.comparisons import Activate, decode
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer
+from txraft.typed.json_calls import show_time
 
 _KEYS = {"log_file": "the log", "core_map_file": "the state file", "snapshot_dir": "the snapshots"}
 _SHOWN_BYTES = 100
@@ -27,15 +32,35 @@ _SHOWN_BYTES = 100
 
 
 def _add_data_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("data_dir", metavar="DATA_DIR", help="data directory (data_dir) of a stopped server")
+    where = parser.add_mutually_exclusive_group()
+    where.add_argument("data_dir", nargs="?", metavar="DATA_DIR", help="data directory (data_dir) of a stopped server")
+    where.add_argument(
+        "--config",
+        metavar="FILE",
+        help="raft.conf of that server, instead of DATA_DIR (default: $TXRAFT_CONFIG, or ./raft.conf)",
+    )
     for key, what in _KEYS.items():
         default = KEYS[key].default
         parser.add_argument(
             f"--{key.replace('_', '-')}",
-            default=default,
             metavar="PATH",
-            help=f"path of {what}, if raft.conf sets {key} (default: {default} in DATA_DIR)",
+            help=f"path of {what}, if raft.conf sets {key} (default: as in --config, or {default} in DATA_DIR)",
         )
+
+
+def _find_data(options: argparse.Namespace) -> argparse.Namespace:
+    """Return the options with the paths that the command line leaves out. :raises WrongUsage:"""
+    found = {key: KEYS[key].default for key in _KEYS}
+    if options.data_dir is None:
+        path = options.config or default_file()
+        if path is None and not from_environment(os.environ):
+            raise WrongUsage("name the data directory of a stopped server, or its raft.conf with --config")
+        with checking_usage():
+            # The entries are shown without the state machine, so it isn't imported.
+            config = load_config(path, (), lambda wanted: None)
+        found = {key: getattr(config, key) for key in ("data_dir", *_KEYS)}
+    missing = {key: value for key, value in found.items() if getattr(options, key) is None}
+    return argparse.Namespace(**vars(options) | missing)
 
 
 def with_data(options: argparse.Namespace, files: IFileSystem, command: Callable[[StoppedServer], int]) -> int:
@@ -66,7 +91,7 @@ def paths(options: argparse.Namespace) -> Paths:
 
 def add_log_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Print the log entries of a stopped server, one per line. Changes nothing."
-    parser.epilog = "Example: raftctl log raft-data --from 1 --to 20"
+    parser.epilog = "Example: raftctl log --config raft.conf --from 1 --to 20"
     _add_data_arguments(parser)
     parser.add_argument(
         "--from", type=_index, default=1, dest="first", metavar="INDEX", help="first entry to print (default: 1)"
@@ -87,7 +112,14 @@ def _index(text: str) -> int:
 
 def log(options: argparse.Namespace) -> int:
     """Run `raftctl log`. Return the exit status: 1 if the log is damaged, or has none of the requested entries."""
-    return with_data(options, ReadOnlyFiles(), lambda server: _print_log(options, server))
+    try:
+        status = with_data(_find_data(options), ReadOnlyFiles(), lambda server: _print_log(options, server))
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # The reader, such as `head`, has ended. Without this line, Python would fail when it flushes at its exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
+    return status
 
 
 def _print_log(options: argparse.Namespace, server: StoppedServer) -> int:
@@ -127,10 +159,13 @@ def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
     kind = EntryKind(run.kind).name.lower()
     stop = min(run.last_index, last) + 1
     for index in range(max(run.first_index, first), stop):
-        data = run.commands[index - run.first_index]
+        data = without_secrets(run.kind, run.commands[index - run.first_index])
+        call = call_in(run.kind, data)
         if as_json:
             entry = {"index": index, "term": run.term, "kind": kind, "time_ms": run.time_ms}
-            yield json.dumps({**entry, "data": base64.b64encode(data).decode()})
+            yield json.dumps({**entry, "data": base64.b64encode(data).decode(), **({"call": call} if call else {})})
+        elif call:
+            yield f"{index} term {run.term} {kind} {call} at {show_time(run.time_ms)}"
         elif run.kind is EntryKind.CHECK and isinstance(code := decode(data), Activate):
             what = f"activate code {printable(code.fingerprint)} from entry {code.first_index}"
             yield f"{index} term {run.term} {kind} {what}"
@@ -152,7 +187,7 @@ def add_verify_arguments(parser: argparse.ArgumentParser) -> None:
 
 def verify(options: argparse.Namespace) -> int:
     """Run `raftctl verify`. Return the exit status: 0 if nothing is damaged."""
-    return with_data(options, ReadOnlyFiles(), _verify)
+    return with_data(_find_data(options), ReadOnlyFiles(), _verify)
 
 
 def _verify(server: StoppedServer) -> int:

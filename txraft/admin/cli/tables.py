@@ -267,7 +267,10 @@ def progress(found: Answer) -> str:
 def log(found: Answer) -> list[str]:
     """Return a table of log entries."""
     names = ["index", "term", "kind", "bytes", *(["payload"] if any("payload" in e for e in found["entries"]) else [])]
-    rows = [[entry.get(name) for name in names] for entry in found["entries"]]
+    rows = [
+        [entry.get("call" if name == "payload" and "call" in entry else name) for name in names]
+        for entry in found["entries"]
+    ]
     end = f"Entries {found['first_index']:,} to {found['last_index']:,}; committed up to {found['commit_index']:,}."
     return [*table(names, rows), end]
 

@@ -7,6 +7,7 @@ compared with that. A restarted server counts as a new replica, and so do the ma
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import random
 import re
@@ -27,6 +28,7 @@ from txraft.interfaces import (
     IVersionedMachine,
 )
 from txraft.testing.checks.machine_truth import START, Position, decoded
+from txraft.typed.json_calls import show_call, show_outcome, show_time
 
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
@@ -138,11 +140,25 @@ def randomness_of(process: str) -> Iterator[None]:
         random.setstate(before)
 
 
-def describe(index: int, what: bytes | int) -> str:
+def _request(data: bytes, time_ms: int | None = None) -> str:
+    """Return a command or a query. That of a typed machine looks like its call."""
+    call = show_call(data)
+    return cut(data) if call is None else call if time_ms is None else f"{call} of {show_time(time_ms)}"
+
+
+def _results(request: bytes | int, *texts: str) -> list[str]:
+    """Return what `show` has made of different results. Those of a typed machine become JSON, if that differs, too."""
+    if isinstance(request, bytes) and show_call(request) and all(text.startswith(("b'", 'b"')) for text in texts):
+        shown = {text: show_outcome(ast.literal_eval(text)) or text for text in texts}
+        texts = (*shown.values(),) if len({*shown.values()}) == len(texts) else texts
+    return [*map(cut, texts)]
+
+
+def describe(index: int, what: bytes | int, time_ms: int | None = None) -> str:
     """Describe a step for an error message: a command, or the elapsed time in ms that a replica was told."""
     if isinstance(what, int):
         return f"advance() to {what:,} ms at index {index}"
-    return f"command {cut(what)} at index {index}"
+    return f"command {_request(what, time_ms)} at index {index}"
 
 
 @attrs.define
@@ -209,9 +225,10 @@ class Chronicle:
     def fail_result(self, position: Position, replica: str, found: str) -> NoReturn:
         """:raises StateDiverged: always. This replica's result in a step differs from the first replica's."""
         entry = self.entries[position]
+        expected, found = _results(entry.what, entry.result, found)
         what = (
-            f"a result: {describe(position[0], entry.what)} gave\n"
-            f"  {cut(entry.result)} on {entry.replica}\n  {cut(found)} on {replica}{self._hint}"
+            f"a result: {describe(position[0], entry.what, entry.time_ms)} gave\n"
+            f"  {expected} on {entry.replica}\n  {found} on {replica}{self._hint}"
         )
         self._fail(what, position, entry.replica, replica)
 
@@ -221,7 +238,8 @@ class Chronicle:
         assert entry.chunks is not None
         place, expected, found = where_they_differ(entry.chunks, chunks)
         what = (
-            f"their state: after {describe(position[0], entry.what)} their snapshots first differ at {place}\n"
+            f"their state: after {describe(position[0], entry.what, entry.time_ms)} "
+            f"their snapshots first differ at {place}\n"
             f"  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}{self._hint}"
         )
         self._fail(what, position, entry.replica_of_chunks, replica)
@@ -229,10 +247,12 @@ class Chronicle:
     def fail_answer(self, question: Question, replica: str, found: str) -> NoReturn:
         """:raises StateDiverged: always. A replica gave a different answer to the same query in the same state."""
         entry = self.entries.get(question.position)
-        after = f"after {describe(question.position[0], entry.what)}" if entry else "before the first command"
+        index = question.position[0]
+        after = f"after {describe(index, entry.what, entry.time_ms)}" if entry else "before the first command"
+        expected, found = _results(question.request, question.answer, found)
         what = (
-            f"an answer: query {cut(question.request)} {after} gave\n"
-            f"  {cut(question.answer)} on {question.replica}\n  {cut(found)} on {replica}"
+            f"an answer: query {_request(question.request)} {after} gave\n"
+            f"  {expected} on {question.replica}\n  {found} on {replica}"
         )
         self._fail(what, question.position, question.replica, replica)
 
@@ -302,16 +322,19 @@ class Replica:
 
     def _apply_batch(self, first_index: int, commands: list[bytes], time_ms: int) -> list[Answered]:
         self.position = last_index, _ = first_index + len(commands) - 1, 1
-        done = describe(last_index, commands[-1])
-        if len(commands) > 1:
-            done = f"commands at index {first_index} to {last_index}, the last of them {cut(commands[-1])},"
-        done += f" on {self._name}"
+
+        def done() -> str:
+            if len(commands) == 1:
+                return f"{describe(last_index, commands[-1], time_ms)} on {self._name}"
+            last = _request(commands[-1], time_ms)
+            return f"commands at index {first_index} to {last_index}, the last of them {last}, on {self._name}"
+
         with self._step(done):
             with self._blame("apply() raised", done):
                 results = self.machine.apply(first_index, list(commands), time_ms)
             if not isinstance(results, Sequence) or len(results) != len(commands):
                 found = f"{cut(show(results))} for {len(commands)} commands"
-                raise MachineBroken(f"apply() must return one result for each command; it returned {found}, {done}")
+                raise MachineBroken(f"apply() must return one result for each command; it returned {found}, {done()}")
             for at, (command, result) in enumerate(zip(commands, results, strict=True), first_index):
                 self._chronicle.note_result(self._name, (at, 1), command, time_ms, show(result))
         return [Answered(at, result) for at, result in enumerate(results, first_index)]
@@ -324,14 +347,17 @@ class Replica:
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """:raises MachineBroken: as for `apply`."""
         self.position = index, 0
-        done = f"{describe(index, elapsed_ms)} on {self._name}"
+
+        def done() -> str:
+            return f"{describe(index, elapsed_ms)} on {self._name}"
+
         with self._step(done):
             with self._blame("advance() raised", done):
                 self.machine.advance(index, time_ms, elapsed_ms)
             self._chronicle.note_result(self._name, self.position, elapsed_ms, time_ms, "")
 
     @contextlib.contextmanager
-    def _step(self, done: str) -> Iterator[None]:
+    def _step(self, done: Callable[[], str]) -> Iterator[None]:
         """Take the step to `position` in this block. Then compare the state, and check the invariant."""
         with randomness_of(f"{self._process} {self.position}"):
             yield
@@ -343,12 +369,12 @@ class Replica:
                 self._check(self.machine)
 
     @contextlib.contextmanager
-    def _blame(self, what: str, done: str) -> Iterator[None]:
+    def _blame(self, what: str, done: Callable[[], str]) -> Iterator[None]:
         try:
             yield
         except Exception as error:
             found = f"{type(error).__name__}: {cut(str(error))}"
-            raise MachineBroken(f"{what}: {found}\n  {done}") from error
+            raise MachineBroken(f"{what}: {found}\n  {done()}") from error
 
     def query(self, request: bytes) -> Answered:
         """
@@ -363,7 +389,7 @@ class Replica:
             if chunks is not None and take_snapshot(self.machine) != chunks:
                 place, before, after = where_they_differ(chunks, take_snapshot(self.machine))
                 raise MachineBroken(
-                    f"a query changed the state: query {cut(request)} after index {index} on {self._name}, "
+                    f"a query changed the state: query {_request(request)} after index {index} on {self._name}, "
                     f"at {place}\n  {before} before\n  {after} after"
                 )
         self._chronicle.questions.append(Question(self.position, request, show(value), self._name))

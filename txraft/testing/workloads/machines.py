@@ -21,7 +21,7 @@ from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
 from txraft.node import RaftNode
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
-from txraft.testing.checks.replicas import Answered, Chronicle, MachineBroken, Replica, cut
+from txraft.testing.checks.replicas import Answered, Chronicle, Entry, MachineBroken, Replica, cut, describe
 from txraft.testing.workloads.workload import Outcomes
 from txraft.typed.calls import decode_outcome
 from txraft.typed.determinism import require_deterministic
@@ -176,12 +176,12 @@ def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[
         failures += is_checked
         if is_checked and replica.snapshot()[1:] != before:
             method = replica.method_of(step.what)
-            if method.__qualname__ not in found and (message := _describe_change(method, outcome, index)):
+            if method.__qualname__ not in found and (message := _describe_change(method, outcome, index, step)):
                 found[method.__qualname__] = message
     return found
 
 
-def _describe_change(method: Callable[..., Any], outcome: bytes, index: int) -> str:
+def _describe_change(method: Callable[..., Any], outcome: bytes, index: int, step: Entry) -> str:
     """Return what a method has done; empty if it says that this is intended."""
     with contextlib.suppress(OSError):
         if KEEPS_CHANGES in inspect.getsource(method):
@@ -192,6 +192,7 @@ def _describe_change(method: Callable[..., Any], outcome: bytes, index: int) -> 
         raised = ", ".join([f"{type(error).__name__}: {cut(str(error))}", *getattr(error, "__notes__", ())])
         return (
             f"{method.__qualname__} {CHANGED_AND_RAISED}, at index {index}: {raised}\n"
+            f"  {describe(index, step.what, step.time_ms)}\n"
             f"  The change stays. Check first, or write the comment `{KEEPS_CHANGES}` in the method"
         )
     return ""
