@@ -138,3 +138,48 @@ tests:
         exp_alerts:
           - exp_labels: {job: txraft, instance: a, severity: warning}
             exp_annotations: {summary: Disk syncs of a take more than 100 ms}
+
+  - name: failed jobs fire once for all servers, until they are gone on those that have a majority
+    interval: 1m
+    input_series:
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="failed"}', values: 0 2x4 0x5}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="b", part="jobs", queue="mails", state="failed"}', values: 0 2x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="", state="failed"}', values: 0 1x4 0x5}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="fax", state="waiting"}', values: 9x10}
+      - {series: 'txraft_verdict{job="txraft", instance="b", state="unavailable"}', values: 0x4 1x6}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: TxraftJobsFailed}
+      - eval_time: 3m
+        alertname: TxraftJobsFailed
+        exp_alerts:
+          - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
+            exp_annotations:
+              summary: "Failed jobs in the queue 'mails' of jobs in txraft: 2"
+              description: "`raftctl jobs failed` shows their errors."
+          - exp_labels: {job: txraft, part: jobs, severity: warning}
+            exp_annotations:
+              summary: "Failed jobs in the queue '' of jobs in txraft: 1"
+              description: "`raftctl jobs failed` shows their errors."
+      - {eval_time: 8m, alertname: TxraftJobsFailed}
+
+  - name: a queue without workers fires; a busy queue, a later job and a server that is cut off don't
+    interval: 1m
+    input_series:
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="mails"}', values: 0+60x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="running"}', values: 0x8 1x2}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="busy"}', values: 900+60x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="busy", state="running"}', values: 4x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="busy", state="failed"}', values: 0x10}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="later"}', values: 0x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="later", state="running"}', values: 0x10}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="b", part="jobs", queue="later"}', values: 900+60x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="b", part="jobs", queue="later", state="running"}', values: 0x10}
+      - {series: 'txraft_verdict{job="txraft", instance="b", state="unavailable"}', values: 1x10}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: TxraftQueueUnattended}
+      - eval_time: 8m
+        alertname: TxraftQueueUnattended
+        exp_alerts:
+          - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
+            exp_annotations: {summary: "No worker takes the jobs of the queue 'mails' of jobs in txraft"}
+      - {eval_time: 9m, alertname: TxraftQueueUnattended}

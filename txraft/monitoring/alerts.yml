@@ -70,3 +70,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Disk syncs of {{ $labels.instance }} take more than 100 ms"
+
+      - alert: TxraftJobsFailed
+        # It lasts until the jobs are retried or dropped. A server that is cut off has old numbers.
+        expr: |
+          max by (job, part, queue) (
+            txraft_queue_jobs{state="failed"} unless on (job, instance) txraft_verdict{state="unavailable"} == 1
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Failed jobs in the queue '{{ $labels.queue }}' of {{ $labels.part }} in {{ $labels.job }}: {{ $value }}"
+          description: "`raftctl jobs failed` shows their errors."
+
+      - alert: TxraftQueueUnattended
+        # Busy workers always run a job, and an idle one takes a due job within a second.
+        expr: |
+          max by (job, part, queue) (
+            txraft_queue_overdue_seconds > 60
+            and on (job, instance, part, queue) txraft_queue_jobs{state="running"} == 0
+            unless on (job, instance) txraft_verdict{state="unavailable"} == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No worker takes the jobs of the queue '{{ $labels.queue }}' of {{ $labels.part }} in {{ $labels.job }}"
