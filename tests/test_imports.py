@@ -52,6 +52,8 @@ RULES = {
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config core errors interfaces kv.options monitoring net node parts seams sessions "
     "storage testing typed util",
+    "admin.cli.client_port": "admin client errors net.addresses typed",
+    "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
     "typed util",
     "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",

@@ -49,6 +49,9 @@ class Site:
     def call(self, method, *args, **kwargs):
         return decode_outcome(method, self.servers.result(self.node.propose(encode_call(method, args, kwargs))))
 
+    def call_query(self, method, *args):
+        return decode_outcome(method, self.servers.result(self.node.read(encode_call(method, args, {}))))
+
     def fail(self, payload, queue="", jobs=Coordinator.jobs):
         self.call(jobs.put, payload, queue=queue, attempts=1)
         job = self.call(jobs.claim, "worker", queue=queue)
@@ -60,7 +63,7 @@ class Site:
     def raftctl(self, monkeypatch, *words):
         out = io.StringIO()
 
-        def run(options, work):
+        def run(options, work, screen):
             screen, target = Screen(out, out, options.json), connection.Target((self.address,))
             return self.servers.result(connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10))
 
@@ -79,11 +82,14 @@ def test_raftctl_jobs_shows_queues_locks_and_slots_and_keeps_text_as_text(monkey
     status, text = site.raftctl(monkeypatch)
     rows = [" ".join(line.split()) for line in text.splitlines()]
     assert status == 0
-    assert {r"jobs \x1b[2J<b>\n 0 0 0 1 -", "jobs - 2 1 0 0 due for 5 s", r"locks \x1b[2J<b>\n ann 1 0"} <= {*rows}
+    assert {r"jobs \x1b[2J<b>\n 0 0 1 -", "jobs - 2 (1 due) 0 0 due for 5 s"} <= {*rows}
+    [holder] = site.admin.ask("GET", "/v1/jobs").json["locks"][0]["holders"]
+    since = site.call_query(Coordinator.locks.holders, ESCAPES)[0].since
+    assert holder == {"owner": "ann", "token": 1, "since_s": since.timestamp()}
+    assert rf"locks \x1b[2J<b>\n ann {since:%Y-%m-%d %H:%M:%S} 1 0" in rows
     assert [row for row in rows if row.startswith("schedule nightly every 1 d") and "00:00:00" in row]
     assert site.raftctl(monkeypatch, "failed")[1].count(r"\x1b[2J<b>\n") == 3
     assert json.loads(site.raftctl(monkeypatch, "failed", "--json")[1])["jobs"][0]["payload"] == ESCAPES
-    assert site.admin.ask("GET", "/v1/jobs").json["locks"][0]["holders"] == [{"owner": "ann", "token": 1}]
 
 
 def test_failed_jobs_are_retried_and_dropped(monkeypatch):
@@ -92,7 +98,8 @@ def test_failed_jobs_are_retried_and_dropped(monkeypatch):
         site.fail("x", queue)
     assert site.raftctl(monkeypatch, "retry", "1") == (0, "Queued again: 1 failed job.\n")
     status, text = site.raftctl(monkeypatch, "drop", "2", "1")
-    assert (status, text) == (1, "Dropped: 1 failed job.\nSkipped 1: there is no such failed job.\n")
+    assert status == 1
+    assert text.startswith("Dropped: 1 failed job.\nSkipped 1: there is no such failed job. `drop --force` deletes")
     assert site.raftctl(monkeypatch, "drop", "--all", "--queue", "b") == (0, "Dropped: 2 failed jobs.\n")
     assert site.admin.post("/v1/jobs/retry", {"all": True}).json == {"count": 1, "skipped": []}
     [queue] = site.admin.ask("GET", "/v1/jobs").json["queues"]

@@ -375,9 +375,21 @@ class AdminClient:
         return Deferred.fromCoroutine(self._anywhere(f"/v1/jobs?count={count}"))
 
     def failed_jobs(self, **choice: str | int) -> Deferred[Answer]:
-        """Fires with failed jobs, and their payloads. See `Coordination.failed`."""
+        """Fires with failed jobs, and their payloads. See `Coordination.listing`."""
+        return self.list_jobs("failed", **choice)
+
+    def list_jobs(self, state: str, **choice: str | int) -> Deferred[Answer]:
+        """Fires with the "waiting", "running" or "failed" jobs, and their payloads. See `Coordination.listing`."""
         query = urlencode({**choice, "payloads": "true"}, errors="surrogateescape")
-        return Deferred.fromCoroutine(self._anywhere(f"/v1/jobs/failed?{query}"))
+        return Deferred.fromCoroutine(self._anywhere(f"/v1/jobs/{state}?{query}"))
+
+    def put_job(self, body: Answer) -> Deferred[Answer]:
+        """Queue a job, see `PartRequests.put`. If that may have happened, it fails with "outcome_unknown"."""
+        return Deferred.fromCoroutine(self._at_any("/v1/jobs/put", body, is_once=True))
+
+    def cancel_jobs(self, choice: Answer) -> Deferred[Answer]:
+        """Delete waiting jobs, see `Coordination.cancel`. Fails like `put_job`."""
+        return Deferred.fromCoroutine(self._at_any("/v1/jobs/cancel", choice, is_once=True))
 
     def settle_jobs(self, action: str, choice: Answer) -> Deferred[Answer]:
         """Retry or drop failed jobs. See `Coordination.settle`."""

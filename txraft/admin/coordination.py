@@ -1,23 +1,25 @@
 """
 What operators can do with the `Locks`, `Jobs` and `Schedule` parts of a server's machine, whichever machine that is.
 
-Every server can do all of it, not only the leader. No request has a session, so each one is idempotent.
+Every server can do all of it, not only the leader. No request has a session. All but `put` and `cancel` are idempotent.
 """
 
 from __future__ import annotations
 
-import reprlib
-from collections.abc import Iterator, Sequence
-from datetime import timedelta
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from txraft.admin.problems import BadRequest, NotFound
-from txraft.errors import UpgradePending
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
+
+    from txraft.admin.part_requests import PartRequests
+    from txraft.typed.description import MethodInfo
 
 Answer = dict[str, Any]
 
@@ -30,11 +32,7 @@ MAX_WAITING = 100
 """The most requests that wait for a lock here. Further callers poll, so connections stay free for renewals."""
 
 MAX_MEASURED = 100
-"""The most queues of a part that have metrics of their own."""
-
-_REPR = reprlib.Repr()
-_REPR.maxstring = _REPR.maxother = MAX_SHOWN
-_REPR.maxdict = _REPR.maxlist = _REPR.maxtuple = _REPR.maxset = 10
+"""The most queues of a part that have metrics of their own. So many names of `once` have, too."""
 
 
 class Coordination:
@@ -42,52 +40,82 @@ class Coordination:
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
-        self._waiting = 0
 
     # -- look
 
     async def overview(self, count: int = 50) -> Answer:
-        """Return `parts` with the kind of each, and up to `count` of `queues`, `locks` and `schedules` each."""
+        """Return `parts` with the kind of each, and up to `count` of `queues`, `locks`, `runs` and `schedules`."""
         kinds = {path: kind.lower() for kind in ("Jobs", "Locks", "Schedule") for path in self._parts(kind)}
         if kinds:
             await self._node.read_many(())
         answer: Answer = {"parts": kinds, "cut": []}
-        for name, kind, row in (
-            ("queues", "Jobs", self._queue),
-            ("locks", "Locks", _lock),
-            ("schedules", "Schedule", _schedule),
+        for name, kind, rows_of in (
+            ("queues", "Jobs", self._queues),
+            ("locks", "Locks", _locks),
+            ("runs", "Locks", _runs),
+            ("schedules", "Schedule", _schedules),
         ):
             rows: list[Answer] = []
             for path, part in self._parts(kind).items():
-                found = part.overview(min(count + 1 - len(rows), MAX_ROWS))
-                rows += [{"part": path, "name": each.name, **row(each)} for each in found]
+                rows += [{"part": path, **row} for row in rows_of(part, min(count + 1 - len(rows), MAX_ROWS))]
             answer[name] = rows[:count]
             answer["cut"] += [name] if len(rows) > count or len(rows) == MAX_ROWS else []
         return answer
 
-    def _queue(self, queue: Any) -> Answer:
+    def _queues(self, jobs: Any, limit: int) -> list[Answer]:
+        return [
+            {
+                **_fields(queue, "name", "waiting", "ready", "running", "failed"),
+                "is_ready_capped": queue.waiting > queue.ready >= MAX_ROWS,
+                "due_s": self._from_now(queue.due),
+            }
+            for queue in jobs.overview(limit)
+        ]
+
+    def _from_now(self, due: timedelta | None) -> float | None:
         raft, machine = self._node.raft, self._machine.machine
         # An idle cluster appends no entries, so its machine's time stands still.
         behind_s = max(0, raft.elapsed_ms / 1000 - machine.elapsed.total_seconds()) if raft is not None else 0
-        return {
-            **{name: getattr(queue, name) for name in ("waiting", "ready", "running", "failed")},
-            "is_ready_capped": queue.waiting > queue.ready >= MAX_ROWS,
-            "due_s": None if queue.due is None else round(queue.due.total_seconds() - behind_s, 3),
-        }
+        return None if due is None else round(due.total_seconds() - behind_s, 3)
 
-    async def failed(
-        self, part: str | None = None, queue: str | None = None, after: int = 0, count: int = 50, payloads: bool = False
+    async def listing(
+        self,
+        state: str,
+        part: str | None = None,
+        queue: str | None = None,
+        after: int = 0,
+        count: int = 50,
+        payloads: bool = False,
     ) -> Answer:
-        """Return up to `count` failed `jobs`, by part, queue and id. Only with `payloads`, they have users' data."""
+        """
+        Return up to `count` `jobs`, by part and id. Failed ones are by part, queue and id.
+
+        :param state: "waiting", "running" or "failed".
+        :param payloads: include users' data: payloads, keys and errors.
+        """
+        if not self._parts("Jobs"):
+            return {"jobs": [], "is_cut": False}
+        places: Sequence[tuple[str, str | None, Any]]
+        if state == "failed":
+            places = await self._failing(part, queue)
+        else:
+            places = [(path, queue, jobs) for path, jobs in (await self._jobs_now(part)).items()]
         rows: list[Answer] = []
-        for path, name, jobs in await self._failing(part, queue) if self._parts("Jobs") else ():
-            for job in jobs.failed(name, min(count + 1 - len(rows), MAX_ROWS), after):
-                row = {"part": path, "queue": name, "id": job.id, "attempts": job.attempts}
-                data = {"payload": _shown(job.payload), "error": job.error} if payloads else {}
-                rows.append({**row, "time_s": job.time.timestamp(), **data})
+        for path, name, jobs in places:
+            found = jobs.listing(name, state, min(count + 1 - len(rows), MAX_ROWS), after)
+            rows += [{"part": path, **self._job(job, payloads)} for job in found]
             if len(rows) > count:
                 break
         return {"jobs": rows[:count], "is_cut": len(rows) > count or len(rows) == MAX_ROWS}
+
+    def _job(self, job: Any, payloads: bool) -> Answer:
+        if job.state == "failed":
+            row = {"attempts": job.attempt, "time_s": job.time.timestamp()}
+            data = _fields(job, "payload", "error")
+        else:
+            row = {**_fields(job, "attempt", "attempts", "worker"), "due_s": self._from_now(job.due)}
+            data = _fields(job, "payload", "key")
+        return {**_fields(job, "queue", "id"), **row, **(data if payloads else {})}
 
     def collect(self) -> Iterator[Metric]:
         """Called by `prometheus_client`."""
@@ -101,103 +129,100 @@ class Coordination:
         totals = CounterMetricFamily("txraft_jobs_total", "Jobs put, finished and failed.", labels=["part", "event"])
         locks = GaugeMetricFamily("txraft_locks", "Locks that are held.", labels=["part"])
         for path, jobs in self._parts("Jobs").items():
-            for queue in jobs.overview(MAX_MEASURED):
-                row = self._queue(queue)
-                late.add_metric([path, queue.name], max(0, -(row["due_s"] or 0)))
+            for row in self._queues(jobs, MAX_MEASURED):
+                late.add_metric([path, row["name"]], max(0, -(row["due_s"] or 0)))
                 for state in ("waiting", "running", "failed"):
-                    sizes.add_metric([path, queue.name, state], row[state])
+                    sizes.add_metric([path, row["name"], state], row[state])
             for event in ("put", "finished", "failed"):
                 totals.add_metric([path, event], getattr(jobs.totals(), event))
         for path, part in self._parts("Locks").items():
             locks.add_metric([path], part.size())
-        yield from (sizes, late, totals, locks)
+        yield from (sizes, late, totals, locks, *_run_metrics(self._parts("Locks")))
 
-    # -- failed jobs
+    # -- jobs
+
+    async def put(self, **fields: Any) -> Answer:
+        """See `PartRequests.put`."""
+        return await self._requests("Jobs").put(**fields)
+
+    async def cancel(
+        self, ids: Sequence[int] = (), key: str | None = None, queue: str | None = None, part: str | None = None
+    ) -> Answer:
+        """Delete waiting jobs. Return their `count`, and the ids that were `skipped`."""
+        if bool(ids) == (key is not None) or (ids and queue is not None):
+            raise BadRequest("send either ids, or a key; queue is only for a key")
+        requests = self._requests("Jobs")
+        path = requests.path_of("Jobs", part)
+        if key is None:
+            return await self._each(path, "cancel", ids)
+        return {"count": int(await requests.call(path, "cancel", None, key, queue or "")), "skipped": []}
 
     async def settle(
-        self, action: str, ids: Sequence[int] = (), all: bool = False, part: str | None = None, queue: str | None = None
+        self,
+        action: str,
+        ids: Sequence[int] = (),
+        all: bool = False,
+        part: str | None = None,
+        queue: str | None = None,
+        force: bool = False,
     ) -> Answer:
         """
         Retry or drop failed jobs. Return their `count`, and the ids that were `skipped`.
 
         :param action: "retry" or "drop".
+        :param force: also drop jobs that wait or run.
         """
-        if bool(ids) == all or (ids and queue is not None):
-            raise BadRequest("send either ids, or all=true; queue is only for all=true")
+        if bool(ids) == all or (ids and queue is not None) or (all and force):
+            raise BadRequest("send either ids, or all=true; queue is only for all=true, and force only for ids")
+        requests = self._requests("Jobs")
+        if force:
+            # Not the part that has these ids now: they may have just finished in the part that the caller means.
+            return await self._each(requests.path_of("Jobs", part), action, ids, True)
         failing = await self._failing(part, queue)
         if all:
-            counts = await self._call_many([(path, f"{action}_all", name) for path, name, _ in failing])
+            counts = await requests.call_each(f"{action}_all", [(path, [name]) for path, name, _ in failing])
             return {"count": sum(counts), "skipped": []}
-        paths = [*dict.fromkeys(path for path, _, _ in failing)]
+        paths = [*dict.fromkeys(path for path, _, _ in failing)] if part is None else [part]
         if len(paths) > 1:
             raise BadRequest(f"{' and '.join(paths)} have failed jobs, and ids of their own; choose one with --part")
+        return await self._each(paths[0], action, ids) if paths else {"count": 0, "skipped": [*dict.fromkeys(ids)]}
+
+    async def _each(self, path: str, command: str, ids: Sequence[int], *more: object) -> Answer:
         ids = [*dict.fromkeys(ids)]
-        done = await self._call_many([(paths[0], action, each) for each in ids]) if paths else [False] * len(ids)
+        done = await self._requests("Jobs").call_each(command, [(path, [each, *more]) for each in ids])
         return {"count": sum(done), "skipped": [each for each, is_done in zip(ids, done, strict=True) if not is_done]}
 
     async def _failing(self, part: str | None, queue: str | None) -> list[tuple[str, str, Any]]:
         """Return path, name and part of the chosen queues that have failed jobs. None chooses all."""
-        paths = self._choose("Jobs", part)
-        await self._node.read_many(())
-        parts = {path: jobs for path, jobs in self._parts("Jobs").items() if path in paths}
+        parts = await self._jobs_now(part)
         if queue is not None:
-            return [(path, queue, jobs) for path, jobs in parts.items() if jobs.failed(queue, 1)]
+            return [(path, queue, jobs) for path, jobs in parts.items() if jobs.listing(queue, "failed", 1)]
         queues = ((path, each, jobs) for path, jobs in parts.items() for each in jobs.overview(MAX_ROWS))
         return [(path, each.name, jobs) for path, each, jobs in queues if each.failed]
+
+    async def _jobs_now(self, part: str | None) -> dict[str, Any]:
+        """Return the chosen `Jobs` by path, when they have every write that was acknowledged before."""
+        from txraft.admin.part_requests import choose
+
+        paths = choose("Jobs", [*self._parts("Jobs")], part)
+        await self._node.read_many(())
+        return {path: jobs for path, jobs in self._parts("Jobs").items() if path in paths}
 
     # -- locks
 
     async def lock(self, action: str, part: str | None = None, cluster_id: str | None = None, **fields: Any) -> Answer:
         """
-        Do "acquire", "renew", "release" or "once". The answer also has what the caller needs when this server fails:
-        the members' `admin_addresses`, and the `cluster_id`.
+        See `PartRequests.lock`. The answer also has what the caller needs when this server fails: the members'
+        `admin_addresses`, and the `cluster_id`.
 
         :param cluster_id: that of an earlier answer. An address such as 127.0.0.1 may lead to another cluster.
         """
         if cluster_id not in (None, self._node.status().cluster_id):
             raise NotFound(f"this server isn't part of the cluster {cluster_id}")
-        paths = self._choose("Locks", part)
-        if len(paths) > 1:
-            raise BadRequest(f"the state machine has the Locks parts {' and '.join(paths)}; choose one with --part")
-        answer = await getattr(self, f"_{action}")(paths[0], **fields)
+        answer = await self._requests("Locks").lock(action, part, **fields)
         status = self._node.status()
         addresses = [member.admin_address for member in status.members if member.admin_address]
         return {**answer, "cluster_id": status.cluster_id, "admin_addresses": addresses}
-
-    async def _acquire(self, path: str, name: str, claim: str, lease_ms: int, owner: str, wait_ms: int) -> Answer:
-        """After a wait, the caller must ask again. So a caller that has died meanwhile gets no whole lease."""
-        token = await self._call(path, "acquire", name, claim, timedelta(milliseconds=lease_ms), owner, 1, wait_ms > 0)
-        holder = self._parts("Locks")[path].owner(name)
-        if token is None and wait_ms and self._waiting < MAX_WAITING:
-            await self._wait_for_turn(path, name, claim, wait_ms / 1000)
-            wait_ms = 0
-        return {"token": token, "owner": holder, "pause_ms": min(wait_ms, 1000) if token is None else 0}
-
-    async def _renew(self, path: str, name: str, token: int, lease_ms: int) -> Answer:
-        return {"is_held": await self._call(path, "renew", name, token, timedelta(milliseconds=lease_ms))}
-
-    async def _release(self, path: str, name: str, claim: str) -> Answer:
-        await self._call(path, "release", name, claim)
-        return {}
-
-    async def _once(self, path: str, name: str, claim: str, period_ms: int) -> Answer:
-        return {"is_turn": await self._call(path, "once", name, timedelta(milliseconds=period_ms), claim)}
-
-    async def _wait_for_turn(self, path: str, name: str, claim: str, wait_s: float) -> None:
-        from txraft.typed.calls import decode_outcome, encode_call
-
-        method = self._method(path, "token")
-        request = encode_call(method, (name, claim), {})
-
-        def is_turn(outcome: Any) -> bool:
-            return decode_outcome(method, outcome) is not None
-
-        self._waiting += 1
-        try:
-            if not is_turn(await self._node.read(request)):
-                await self._node.watches.wait_at_most(wait_s, request, is_turn)
-        finally:
-            self._waiting -= 1
 
     # -- find and call the parts
 
@@ -215,53 +240,106 @@ class Coordination:
         found = parts_in(self._machine.machine)
         return {path: part for path, part in found.items() if isinstance(part, getattr(parts, kind))}
 
-    def _choose(self, kind: str, part: str | None) -> list[str]:
-        """Return the paths of the parts of a class; only `part` unless that is None."""
-        paths = [*self._parts(kind)]
-        if not paths:
-            raise BadRequest(
-                f"this cluster's state machine has no {kind.lower()}; use a cluster with state_machine=coordinator, or "
-                f"give your own machine a {kind} part"
-            )
-        if part is not None and part not in paths:
-            raise BadRequest(f"the state machine has no {kind} part {part!r}; use {' or '.join(map(repr, paths))}")
-        return paths if part is None else [part]
+    def _requests(self, kind: str) -> PartRequests:
+        """:raises BadRequest: the machine has no part of this class."""
+        from txraft.admin.part_requests import PartRequests, choose
 
-    def _method(self, path: str, name: str) -> Any:
-        from txraft.typed.parts import full_name, layout_of
+        choose(kind, [*self._parts(kind)], None)
+        return PartRequests(self._transport)
 
-        return layout_of(type(self._machine.machine)).methods[full_name(path, name)]
+    @cached_property
+    def _transport(self) -> _NodeTransport:
+        return _NodeTransport(self._node)
 
-    async def _call(self, *call: Any) -> Any:
-        return (await self._call_many([call]))[0]
 
-    async def _call_many(self, calls: Sequence[Sequence[Any]]) -> list[Any]:
-        """Return the results of commands. Each call is a path, the name of a method, and its arguments."""
-        from txraft.typed.calls import decode_outcome, encode_call
+class _NodeTransport:
+    """See `txraft.admin.part_requests.Transport`."""
 
-        methods = [self._method(path, name) for path, name, *_ in calls]
-        outcomes = await self._node.propose_many(
-            [encode_call(method, tuple(call[2:]), {}) for method, call in zip(methods, calls, strict=True)]
-        )
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+        self._waiting = 0
+
+    @property
+    def methods(self) -> Mapping[str, MethodInfo]:
+        from txraft.typed.description import describe_machine
+
+        machine: Any = self._node.machine
+        return describe_machine(machine).methods
+
+    async def send(self, is_command: bool, calls: Sequence[bytes]) -> Sequence[bytes]:
+        outcomes: list[bytes] = await (self._node.propose_many if is_command else self._node.read_many)(calls)
+        return outcomes
+
+    async def wait(self, query: bytes, is_wanted: Callable[[Any], bool], wait_s: float) -> bool:
+        if self._waiting >= MAX_WAITING:
+            return False
+        self._waiting += 1
         try:
-            return [*map(decode_outcome, methods, outcomes)]
-        except (ValueError, UpgradePending) as error:
-            raise BadRequest(str(error)) from None
+            if not is_wanted(await self._node.read(query)):
+                await self._node.watches.wait_at_most(wait_s, query, is_wanted)
+        finally:
+            self._waiting -= 1
+        return True
 
 
-def _lock(lock: Any) -> Answer:
-    holders = [{"owner": each.owner, "token": each.token} for each in lock.holders]
-    return {"count": lock.count, "held": lock.held, "waiting": lock.waiting, "holders": holders}
+def _locks(locks: Any, limit: int) -> list[Answer]:
+    return [
+        {
+            **_fields(lock, "name", "count", "held", "waiting"),
+            "holders": [{**_fields(each, "owner", "token"), "since_s": _seconds(each.since)} for each in lock.holders],
+        }
+        for lock in locks.overview(limit)
+    ]
 
 
-def _schedule(schedule: Any) -> Answer:
-    return {
-        "every_s": schedule.every and schedule.every.total_seconds(),
-        **{name: getattr(schedule, name) for name in ("cron", "zone", "missed", "queue", "problem", "dropped")},
-        "next_s": schedule.next and schedule.next.timestamp(),
-    }
+def _runs(locks: Any, limit: int) -> list[Answer]:
+    return [
+        {
+            **_fields(run, "name", "owner", "status"),
+            "period_s": run.period.total_seconds(),
+            **{f"{name}_s": _seconds(getattr(run, name)) for name in ("started", "ended", "succeeded")},
+            "is_running": run.ended is None and any(each.owner == run.owner for each in locks.holders(run.name)),
+        }
+        for run in locks.last_runs(limit)
+    ]
 
 
-def _shown(payload: object) -> str:
-    text = payload if isinstance(payload, str) else _REPR.repr(payload)
-    return text if len(text) <= MAX_SHOWN else f"{text[:MAX_SHOWN]}..."
+def _schedules(schedule: Any, limit: int) -> list[Answer]:
+    return [
+        {
+            **_fields(each, "name", "cron", "zone", "missed", "queue", "problem", "dropped", "skipped"),
+            "every_s": each.every and each.every.total_seconds(),
+            "next_s": _seconds(each.next),
+        }
+        for each in schedule.overview(limit)
+    ]
+
+
+def _run_metrics(parts: dict[str, Any]) -> list[Metric]:
+    from prometheus_client.core import GaugeMetricFamily
+
+    def gauge(name: str, text: str, *more: str) -> GaugeMetricFamily:
+        return GaugeMetricFamily(f"txraft_once_{name}", text, labels=["part", "name", *more])
+
+    started = gauge("started_timestamp_seconds", "When the last run of a --once-per name began, and where.", "host")
+    succeeded = gauge("succeeded_timestamp_seconds", "When the last run with exit status 0 ended; 0 if none did.")
+    duration = gauge("duration_seconds", "How long the last run took. Missing until it has ended.")
+    status = gauge("exit_status", "The exit status of the last run. Missing until it has ended.")
+    for path, part in parts.items():
+        for run in _runs(part, MAX_MEASURED):
+            labels = [path, run["name"]]
+            # With the process id, each run would begin a new series.
+            started.add_metric([*labels, run["owner"].partition(":")[0]], run["started_s"])
+            succeeded.add_metric(labels, run["succeeded_s"] or 0)
+            if run["ended_s"] is not None:
+                duration.add_metric(labels, run["ended_s"] - run["started_s"])
+                status.add_metric(labels, run["status"])
+    return [started, succeeded, duration, status]
+
+
+def _fields(record: object, *names: str) -> Answer:
+    return {name: getattr(record, name) for name in names}
+
+
+def _seconds(time: datetime | None) -> float | None:
+    return None if time is None else time.timestamp()

@@ -21,10 +21,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from txraft.admin.cli import connection
+from txraft.admin.cli import client_port, connection
+from txraft.admin.cli.client_port import Client
 from txraft.admin.cli.screen import Screen
 from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
-from txraft.admin.client import PAUSE_S, TIMED_OUT, AdminClient, Answer
+from txraft.admin.client import PAUSE_S, TIMED_OUT, Answer, problem_in
 from txraft.admin.problems import NoAnswer
 from txraft.config.sources import TOKEN_VARIABLE
 from txraft.errors import TxraftError
@@ -37,6 +38,9 @@ RENEW, TERM, KILL = 1 / 6, 0.7, 0.9
 
 ATTEMPT_S = 3.0
 """The longest time for one server's answer, and for one wait in the line. A place in the line lasts 10 s."""
+
+LOOK_S = 1.0
+"""With --give-back: how often to look whether another host's run has ended."""
 
 _SILENT = "raftctl was paused, or no server answered"
 _UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
@@ -57,10 +61,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         f"{NOT_EXECUTABLE} the command can't be run; {NOT_FOUND} it wasn't found; 2 wrong command line."
     )
     parser.add_argument("name", metavar="NAME", help="name of the lock")
+    _add_times(parser)
+    parser.add_argument("--part", help="the machine's attribute with the locks, if it has several")
+    client_port.add_arguments(parser)
+    connection.add_arguments(parser, has_json=False)
+    parser.set_defaults(refuse=parser.error)
+
+
+def _add_times(parser: argparse.ArgumentParser) -> None:
     waiting = parser.add_mutually_exclusive_group()
     waiting.add_argument(
         "--wait",
-        type=_duration(0),
+        type=duration(0),
         default=float("inf"),
         metavar="TIME",
         help="give up if the lock isn't free after this time, such as 90s or 5m (default: wait for ever)",
@@ -68,22 +80,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     waiting.add_argument("--no-wait", dest="wait", action="store_const", const=0, help="give up at once, and silently")
     parser.add_argument(
         "--once-per",
-        type=_duration(1),
+        type=duration(1),
         metavar="TIME",
-        help="do nothing if any machine has already had the turn of this period, such as 1h or 1d. A turn may be a "
-        "tenth of the period early. It counts also if the command fails",
+        help="do nothing if any host has already run the command in this period, such as 1h or 1d. A run may be a "
+        "tenth of the period early. `raftctl jobs` shows the last one",
+    )
+    parser.add_argument(
+        "--give-back",
+        action="store_true",
+        help="with --once-per: a failed run doesn't count. The other hosts wait for the end of a run, and after a "
+        "failure, the next one tries",
     )
     parser.add_argument(
         "--lease",
-        type=_duration(1),
+        type=duration(1),
         default=30.0,
         metavar="TIME",
         help="how long the lock stays taken if this machine dies. The command survives an outage of the cluster of "
         "half this time (default: 30s)",
     )
-    parser.add_argument("--part", help="the machine's attribute with the locks, if it has several")
-    connection.add_arguments(parser, has_json=False)
-    parser.set_defaults(refuse=parser.error)
 
 
 def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
@@ -97,10 +112,12 @@ def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argpar
         options.refuse(f"unrecognized arguments before `--`: {shlex.join(unknown)}")
     if not options.name:
         options.refuse("the NAME of the lock is empty")
+    if options.give_back and options.once_per is None:
+        options.refuse("--give-back needs --once-per")
     return options
 
 
-def _duration(least_s: float) -> Callable[[str], float]:
+def duration(least_s: float) -> Callable[[str], float]:
     """Return a function for argparse that turns a text such as 1h30m into seconds."""
 
     def seconds(text: str) -> float:
@@ -142,7 +159,7 @@ def run(options: argparse.Namespace) -> int:
     inherited = _Signals(ignored, signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON))
     statuses: list[int] = []
 
-    async def work(client: AdminClient, screen: Screen) -> int:
+    async def work(client: Client, screen: Screen) -> int:
         from twisted.internet import reactor
 
         locked = _LockedRun(options, client, screen, reactor, inherited)
@@ -150,12 +167,16 @@ def run(options: argparse.Namespace) -> int:
         statuses.append(await locked.run())
         return 0
 
-    is_misconfigured = connection.run(options, work, screen) == 2
+    is_misconfigured = client_port.run(options, work, screen) == 2
     status = statuses[0] if statuses else 2 if is_misconfigured else FAILED
     if status < 0:
         # A shell ends its script after Ctrl-C only if the command has died of the signal.
         raise_signal(-status)
     # The first process of a container survives that.
+    return _as_shell(status)
+
+
+def _as_shell(status: int) -> int:
     return status if status >= 0 else 128 - status
 
 
@@ -185,7 +206,7 @@ class _LockedRun:
     """One run of the command, from the wait for the lock to its release."""
 
     def __init__(
-        self, options: argparse.Namespace, client: AdminClient, screen: Screen, reactor: Any, inherited: _Signals
+        self, options: argparse.Namespace, client: Client, screen: Screen, reactor: Any, inherited: _Signals
     ) -> None:
         self._inherited = inherited
         self._options = options
@@ -195,7 +216,10 @@ class _LockedRun:
         self._name: str = options.name
         self._lease_s: float = options.lease
         self._claim = secrets.token_hex(16)
+        self._owner = f"{socket.gethostname()}:{os.getpid()}"
         self._taking: Deferred[int | tuple[int, float]] = Deferred()
+        # The answer that has given this process the run of the period. Empty without one.
+        self._turn: Answer = {}
         self._watchdog: Watchdog | None = None
         self._signal = 0
         self._why_lost = _SILENT
@@ -206,8 +230,12 @@ class _LockedRun:
         try:
             taken = await self._taking
         except CancelledError:
-            await self._release()
+            await self._end(-self._signal)
             return -self._signal
+        except TxraftError:
+            with contextlib.suppress(TxraftError):
+                await self._record(FAILED, 0)
+            raise
         if isinstance(taken, int):
             return taken
         outcome = await self._run_command(*taken)
@@ -215,14 +243,16 @@ class _LockedRun:
             self._screen.say(f"lost the lock {self._name!r}, and ended the command: {self._why_lost}")
             # A renewal may have come too late for the command.
             with contextlib.suppress(TxraftError):
+                await self._record(LOST, 0)
                 await self._ask("release", 0, claim=self._claim)
             return LOST
-        await self._release()
+        status = outcome.status
+        if status is None:
+            status = _not_started(self._screen, self._options.command[0], outcome.errno)
+        await self._end(status)
         if outcome.left_behind:
             self._screen.say(f"ended the processes that the command has left behind: {outcome.left_behind}")
-        if outcome.status is None:
-            return _not_started(self._screen, self._options.command[0], outcome.errno)
-        return outcome.status
+        return status
 
     def on_signal(self, number: int) -> None:
         """Pass a signal on. Before the command begins, do what it would do to any program."""
@@ -240,18 +270,12 @@ class _LockedRun:
         """Return the lock's token and when it was requested, or an exit status."""
         options, patience_s = self._options, self._options.timeout
         # The turn comes first, so that the wait for a long run doesn't shift it.
-        if options.once_per is not None:
-            answer = await self._ask("once", patience_s, claim=self._claim, period_ms=_ms(options.once_per))
-            if not answer["is_turn"]:
-                self._tell_person(f"{self._name!r} has already had its turn in this period")
-                return 0
+        if options.once_per is not None and not await self._take_turn():
+            self._tell_person(f"{self._name!r} has already had its turn in this period")
+            return 0
         # The first answer should come at once, since it names the other members.
         give_up_at, told, longest_s = now() + options.wait, None, 0.001
-        fields = {
-            "claim": self._claim,
-            "lease_ms": _ms(self._lease_s),
-            "owner": f"{socket.gethostname()}:{os.getpid()}",
-        }
+        fields = {"claim": self._claim, "lease_ms": _ms(self._lease_s), "owner": self._owner}
         while True:
             asked_at = now()
             wait_ms = _ms(max(0, min(give_up_at - asked_at, longest_s)))
@@ -268,12 +292,49 @@ class _LockedRun:
                 self._tell_person(f"waiting for the lock {self._name!r}, which {told} holds")
             await deferLater(self._reactor, answer["pause_ms"] / 1000)
 
+    async def _take_turn(self) -> bool:
+        """Return whether this process runs the command in this period."""
+        fields = {"claim": self._claim, "period_ms": _ms(self._options.once_per)}
+        try:
+            answer = await self._ask("once", self._options.timeout, **fields, owner=self._owner)
+        except TxraftError as error:
+            if problem_in(error).code != "bad_request":
+                raise
+            # The admin port of release 0.3 takes no owner. Any other mistake is refused again.
+            answer = await self._ask("once", self._options.timeout, **fields)
+        if not answer["is_turn"] and self._options.give_back and answer.get("is_recorded"):
+            answer = await self._wait_for_failure(fields)
+        self._turn = answer if answer["is_turn"] else {}
+        return bool(self._turn)
+
+    async def _wait_for_failure(self, fields: Answer) -> Answer:
+        """
+        Ask for the turn until another host's run has ended. Cron starts all hosts at once, so no later one would try.
+
+        Only the runner can give its turn back. If it doesn't hold the lock for some time, it has died.
+        """
+        options, held_at, is_told = self._options, now(), False
+        give_up_at, patience_s = now() + min(options.wait, options.once_per), max(options.timeout, self._lease_s)
+        while True:
+            answer = await self._ask("once", patience_s, **fields, owner=self._owner, after_failure=True)
+            if answer["is_turn"] or not answer["is_pending"]:
+                return answer
+            held_at = now() if answer["is_held"] else held_at
+            if now() >= min(give_up_at, held_at + options.timeout):
+                return answer
+            if not is_told:
+                is_told = True
+                self._tell_person(f"another host runs {self._name!r}; waiting in case it fails")
+            await deferLater(self._reactor, LOOK_S)
+
     async def _give_up(self, owner: str | None) -> int:
         sentence = f"{owner or 'another program'} holds the lock {self._name!r}"
         if self._options.wait:
-            await self._release()
+            await self._end(BUSY)
             self._screen.say(f"gave up after {self._options.wait:g} s: {sentence}")
         else:
+            if self._turn:
+                await self._end(BUSY)
             self._tell_person(sentence)
         return BUSY
 
@@ -313,11 +374,25 @@ class _LockedRun:
     def _deadlines(self, asked_at: float) -> tuple[float, float]:
         return asked_at + self._lease_s * TERM, asked_at + self._lease_s * KILL
 
-    async def _release(self) -> None:
+    async def _end(self, status: int) -> None:
+        """Record how the run has ended, and release the lock or the place in its line."""
+        patience_s = min(self._options.timeout, self._lease_s)
         try:
-            await self._ask("release", min(self._options.timeout, self._lease_s), claim=self._claim)
+            await self._record(status, patience_s)
+        except TxraftError as error:
+            self._screen.say(f"the end of this run may not be recorded: {_reason(error)}")
+            patience_s = 0
+        try:
+            await self._ask("release", patience_s, claim=self._claim)
         except TxraftError as error:
             self._screen.say(f"the lock {self._name!r} may stay taken for {self._lease_s:g} s: {_reason(error)}")
+
+    async def _record(self, status: int, patience_s: float) -> None:
+        give_back = self._options.give_back and status != 0
+        if self._turn.get("is_recorded"):
+            await self._ask("finish", patience_s, claim=self._claim, status=_as_shell(status), give_back=give_back)
+        elif self._turn and give_back:
+            self._screen.say("the failed run counts for this period; --give-back needs this txraft on all servers")
 
     def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:
         options = self._options

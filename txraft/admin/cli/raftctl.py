@@ -40,7 +40,7 @@ COMMANDS = {
     "log": ("txraft.admin.cli.offline", "print the log entries of a stopped server"),
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
     "lock": ("txraft.admin.cli.lock", "run a command on one machine at a time"),
-    "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; retry failed jobs"),
+    "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
     "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),
     "dev": ("txraft.admin.cli.dev", "run a test cluster on this machine"),

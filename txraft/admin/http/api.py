@@ -325,7 +325,7 @@ ROUTES = (
     Route(
         "/v1/jobs",
         "jobs",
-        "List the queues, locks and schedules of the state machine's parts.",
+        "List the queues, locks, last runs and schedules of the state machine's parts.",
         schema.Jobs,
         lambda ops, query: ops.coordination.overview(**query),
         parameters=schema.JobsPage,
@@ -335,8 +335,41 @@ ROUTES = (
         "failed_jobs",
         "List the jobs that have used up their attempts.",
         schema.FailedJobs,
-        lambda ops, query: ops.coordination.failed(**query),
+        lambda ops, query: ops.coordination.listing("failed", **query),
         parameters=schema.FailedPage,
+    ),
+    Route(
+        "/v1/jobs/waiting",
+        "waiting_jobs",
+        "List the jobs that wait for a worker, or for their time.",
+        schema.ListedJobs,
+        lambda ops, query: ops.coordination.listing("waiting", **query),
+        parameters=schema.FailedPage,
+    ),
+    Route(
+        "/v1/jobs/running",
+        "running_jobs",
+        "List the jobs that workers have claimed.",
+        schema.ListedJobs,
+        lambda ops, query: ops.coordination.listing("running", **query),
+        parameters=schema.FailedPage,
+    ),
+    Route(
+        "/v1/jobs/put",
+        "put_job",
+        "Queue a job. Any server can do this. After outcome_unknown or without a response, a repeated request may "
+        "queue a second job.",
+        schema.Queued,
+        lambda ops, body: ops.coordination.put(**body),
+        schema.Put,
+    ),
+    Route(
+        "/v1/jobs/cancel",
+        "cancel_jobs",
+        "Delete waiting jobs. Any server can do this.",
+        schema.Settled,
+        lambda ops, body: ops.coordination.cancel(**body),
+        schema.Cancel,
     ),
     Route(
         "/v1/jobs/retry",
@@ -349,10 +382,10 @@ ROUTES = (
     Route(
         "/v1/jobs/drop",
         "drop_jobs",
-        "Delete failed jobs." + _ANYWHERE,
+        "Delete failed jobs, or with force any jobs." + _ANYWHERE,
         schema.Settled,
         lambda ops, body: ops.coordination.settle("drop", **body),
-        schema.Settle,
+        schema.Drop,
     ),
     Route(
         "/v1/locks/acquire",
@@ -386,6 +419,14 @@ ROUTES = (
         schema.Turn,
         lambda ops, body: ops.coordination.lock("once", **body),
         schema.Once,
+    ),
+    Route(
+        "/v1/locks/finish",
+        "finish_turn",
+        "Record how the run of a turn has ended." + _ANYWHERE,
+        schema.LockAnswer,
+        lambda ops, body: ops.coordination.lock("finish", **body),
+        schema.Finish,
     ),
 )
 

@@ -155,7 +155,7 @@ class FailedPage(JobsPage):
     part: Part | UnsetType = UNSET
     queue: str | UnsetType = UNSET
     after: Annotated[Number, _about("only jobs with a higher id")] = 0
-    payloads: Annotated[bool, _about("also return payloads and errors"), ReturnsData] = False
+    payloads: Annotated[bool, _about("also return payloads, keys and errors"), ReturnsData] = False
 
 
 class Settle(Fields):
@@ -163,6 +163,27 @@ class Settle(Fields):
     all: Annotated[bool, _about("all failed jobs, instead of ids")] = False
     part: Part | UnsetType = UNSET
     queue: Annotated[str, _about("with all: only this queue")] | UnsetType = UNSET
+
+
+class Drop(Settle):
+    force: Annotated[bool, _about("with ids: also jobs that wait or run")] = False
+
+
+class Cancel(Fields):
+    ids: Annotated[list[Number], Meta(max_length=MAX_ROWS)] = []
+    key: Annotated[Name, _about("instead of ids")] | UnsetType = UNSET
+    queue: Annotated[str, _about("with key: its queue")] | UnsetType = UNSET
+    part: Part | UnsetType = UNSET
+
+
+class Put(Fields):
+    payload: Annotated[str, _about("JSON in a text, or a plain text; the part's type of payloads decides")]
+    part: Part | UnsetType = UNSET
+    queue: str | UnsetType = UNSET
+    key: Annotated[Name, _about("add nothing if a job with this key waits or runs")] | UnsetType = UNSET
+    delay_ms: Number | UnsetType = UNSET
+    attempts: Number | UnsetType = UNSET
+    backoff_ms: Number | UnsetType = UNSET
 
 
 class LockRequest(Fields, kw_only=True):
@@ -188,6 +209,13 @@ class Renew(LockRequest, kw_only=True):
 
 class Once(Release, kw_only=True):
     period_ms: Milliseconds
+    owner: Annotated[str, _about("a name for people")] = ""
+    after_failure: Annotated[bool, _about("ask for the turn only if the last run has failed")] = False
+
+
+class Finish(Release, kw_only=True):
+    status: Annotated[int, Meta(ge=-(2**31), le=2**31 - 1), _about("the exit status; 0 means success")]
+    give_back: Annotated[bool, _about("the next caller of this period gets the turn")] = False
 
 
 # -- answers
@@ -331,6 +359,17 @@ class Queue(Row):
 class Holder(Fields):
     owner: str
     token: int
+    since_s: Annotated[float | None, _about("in seconds since 1970; null if taken before all servers had 0.4")]
+
+
+class Run(Row):
+    owner: str
+    period_s: float
+    started_s: Annotated[float, _about("in seconds since 1970, like the other times")]
+    ended_s: float | None
+    status: Annotated[int | None, _about("the exit status; null until the end is recorded")]
+    succeeded_s: Annotated[float | None, _about("the end of the last run with status 0")]
+    is_running: Annotated[bool, _about("it has no end, and its owner holds the lock of this name")]
 
 
 class Lock(Row):
@@ -348,6 +387,7 @@ class Schedule(Row):
     queue: str
     problem: Annotated[str, _about("why the next slot can't be computed; else empty")]
     dropped: Annotated[int, _about("slots that found the queue full")]
+    skipped: Annotated[int, _about("slots that found the last job unfinished")]
     next_s: Annotated[float | None, _about("the next slot, in seconds since 1970")]
 
 
@@ -355,6 +395,7 @@ class Jobs(Fields):
     parts: dict[str, Literal["jobs", "locks", "schedule"]]
     queues: list[Queue]
     locks: list[Lock]
+    runs: Annotated[list[Run], _about("the last run of each name of /v1/locks/once, the newest first")]
     schedules: list[Schedule]
     cut: Annotated[list[str], _about("the lists that may have more rows")]
 
@@ -374,9 +415,31 @@ class FailedJobs(Fields):
     is_cut: bool
 
 
+class ListedJob(Fields):
+    part: str
+    queue: str
+    id: int
+    attempt: Annotated[int, _about("how many of its attempts have begun")]
+    attempts: int
+    due_s: Annotated[float | None, _about("in how many seconds a waiting job is due; negative if overdue")]
+    worker: Annotated[str | None, _about("of a running job")]
+    payload: Annotated[str, _about(f"up to {MAX_SHOWN} characters; only with payloads=true")] | UnsetType = UNSET
+    key: Annotated[str | None, _about("only with payloads=true")] | UnsetType = UNSET
+
+
+class ListedJobs(Fields):
+    jobs: list[ListedJob]
+    is_cut: bool
+
+
+class Queued(Fields):
+    part: str
+    id: int
+
+
 class Settled(Fields):
     count: int
-    skipped: Annotated[list[int], _about("ids that aren't failed jobs, or whose key another job has now")]
+    skipped: Annotated[list[int], _about("ids of no job in that state, or whose key another job has now")]
 
 
 class LockAnswer(Fields):
@@ -396,6 +459,9 @@ class Renewed(LockAnswer):
 
 class Turn(LockAnswer):
     is_turn: bool
+    is_recorded: Annotated[bool, _about("the cluster keeps the last run, and takes /v1/locks/finish")]
+    is_pending: Annotated[bool, _about("with after_failure: the last run may still fail")] | UnsetType = UNSET
+    is_held: Annotated[bool, _about("with after_failure: the lock of this name is held")] | UnsetType = UNSET
 
 
 class MethodCount(Fields):

@@ -1,0 +1,188 @@
+"""
+`--connect`: `raftctl lock` and `raftctl jobs put` as clients of the cluster, with a client's certificate or password.
+
+So a host with a crontab needs no access to the admin port, which can remove servers and download all data.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+
+from txraft.admin.cli import connection
+from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client import PAUSE_S, AdminClient, Answer, ErrorResponse
+from txraft.admin.private_files import read_private
+from txraft.admin.problems import CLIENT_KINDS, KINDS, BadRequest, Problem, Unauthorized, Unreachable
+from txraft.client.wire import DEFAULT_PORT, digest
+from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, SessionExpired, TxraftError, Unavailable
+from txraft.net.addresses import format_address, parse_address
+
+if TYPE_CHECKING:
+    from txraft.client.driver import Start
+    from txraft.client.protocol import ClientProtocol
+    from txraft.typed.description import MethodInfo
+
+Client: TypeAlias = "AdminClient | PortClient"
+Send: TypeAlias = "Callable[[Start, float], Deferred[bytes | Exception]]"
+
+_UNLIMITED_S = 1e9
+"""Each call has a timeout of its own."""
+
+_KINDS = {
+    NotAllowed: attrs.evolve(KINDS[Unauthorized], advice="Nothing was done. raftctl takes --user and --password-file."),
+    Unavailable: attrs.evolve(
+        CLIENT_KINDS[Unreachable], advice="Nothing was done. A majority must run, and --connect must name client_port."
+    ),
+    OutcomeUnknown: attrs.evolve(KINDS[OutcomeUnknown], advice="The cluster may have no majority."),
+    Refusal: KINDS[BadRequest],
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser, purpose: str = "") -> None:
+    """Declare the options for the clients' port. Those of `connection` are needed, too."""
+    parser.add_argument(
+        "--connect",
+        type=_addresses,
+        action="extend",
+        metavar="HOST[:PORT]",
+        help=f"{purpose}use the port for clients (client_port, by default {DEFAULT_PORT}) instead of the admin port. "
+        "Name several servers with commas. --tls-dir then needs only a client's certificate",
+    )
+    parser.add_argument("--user", help="with --connect: log in as this user")
+    parser.add_argument("--password-file", metavar="FILE", help="with --user: its first line is the password")
+
+
+@checking_argument()
+def _addresses(text: str) -> list[str]:
+    return [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in text.split(",")]
+
+
+def run(
+    options: argparse.Namespace, work: Callable[[Client, Screen], Awaitable[int]], screen: Screen | None = None
+) -> int:
+    """Do the same as `connection.run`, with whichever port the options name. :raises WrongUsage:"""
+    _check(options)
+    if not options.connect:
+        return connection.run(options, work, screen)
+    from twisted.internet import reactor
+
+    from txraft.client.deferred import DeferredClient, send_encoded
+    from txraft.typed.machine import Machine
+
+    shown = screen or Screen(sys.stdout, sys.stderr, options.json)
+    with checking_usage():
+        password = read_private(options.password_file, "--password-file", 0o027) if options.password_file else ""
+        login = options.user or "", password.partition("\n")[0].removesuffix("\r")
+        try:
+            client = DeferredClient(reactor, Machine, ",".join(options.connect), _UNLIMITED_S, options.tls_dir, *login)
+        except ImportError as error:
+            raise WrongUsage(f"--tls-dir: {error.name} is not installed: pip install 'txraft[tls]'") from None
+
+    async def to_the_end() -> int:
+        try:
+            return await work(PortClient(partial(send_encoded, client), reactor, options.timeout), shown)
+        except TxraftError as error:
+            shown.failed(error)
+            return 1
+        finally:
+            client.close()
+
+    return connection.run_reactor(lambda _: Deferred.fromCoroutine(to_the_end()), shown)
+
+
+def _check(options: argparse.Namespace) -> None:
+    admin = [name for name in ("server", "config", "token_file") if getattr(options, name)]
+    if options.connect and admin:
+        raise WrongUsage(f"--{admin[0].replace('_', '-')} is for the admin port; leave out either it or --connect")
+    if options.user and not options.connect:
+        raise WrongUsage("--user needs --connect, since users log in at the port for clients")
+    if options.password_file and not options.user:
+        raise WrongUsage("--password-file needs --user")
+
+
+class PortClient:
+    """
+    Has the methods of `AdminClient` that a client may use. They fail with `ErrorResponse` or `BadRequest`.
+
+    :param send: see `send_encoded`.
+    """
+
+    def __init__(self, send: Send, clock: Any, timeout_s: float) -> None:
+        self._send = send
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._methods: Mapping[str, MethodInfo] = {}
+
+    def put_job(self, body: Answer) -> Deferred[Answer]:
+        """Queue a job. The client's session keeps it from being queued twice."""
+        return Deferred.fromCoroutine(self._request(lambda parts: parts.put(**body), self._timeout_s, 0))
+
+    def lock(self, action: str, body: Answer, attempt_s: float, patience_s: float) -> Deferred[Answer]:
+        """See `AdminClient.lock`."""
+        limit_s = max(attempt_s, patience_s)
+        return Deferred.fromCoroutine(self._request(lambda parts: parts.lock(action, **body), limit_s, patience_s))
+
+    async def _request(self, request: Callable[[Any], Awaitable[Answer]], limit_s: float, patience_s: float) -> Answer:
+        """:param patience_s: how long to repeat the request if its session has expired."""
+        from txraft.admin.part_requests import PartRequests
+
+        give_up_at = self._clock.seconds() + patience_s
+        while True:
+            try:
+                self._methods = self._methods or await self._active_methods(limit_s)
+                return await request(PartRequests(_PortTransport(self._send, self._methods, limit_s)))
+            except Refusal as error:
+                if not isinstance(error, OutcomeUnknown | SessionExpired) or self._clock.seconds() >= give_up_at:
+                    kind = next(kind for of, kind in _KINDS.items() if isinstance(error, of))
+                    raise ErrorResponse(Problem(kind, str(error), {})) from None
+            await deferLater(self._clock, PAUSE_S)
+
+    async def _active_methods(self, limit_s: float) -> Mapping[str, MethodInfo]:
+        from txraft.typed.classless import UNKNOWN_CALL, ActiveMethods
+
+        found: list[Mapping[str, MethodInfo]] = []
+
+        def keep(call: bytes, methods: bytes) -> bytes:
+            found.append(ActiveMethods(methods))
+            return b""
+
+        _checked(await self._send(lambda protocol, now: protocol.query(UNKNOWN_CALL, now, keep), limit_s))
+        return found[0] if found else {}
+
+
+@attrs.frozen
+class _PortTransport:
+    """See `txraft.admin.part_requests.Transport`."""
+
+    _send: Send
+    methods: Mapping[str, MethodInfo]
+    _limit_s: float
+
+    async def send(self, is_command: bool, calls: Sequence[bytes]) -> Sequence[bytes]:
+        def begin(call: bytes, protocol: ClientProtocol, now: float) -> int:
+            return protocol.command(call, now) if is_command else protocol.query(call, now)
+
+        return [_checked(await self._send(partial(begin, call), self._limit_s)) for call in calls]
+
+    async def wait(self, query: bytes, is_wanted: Callable[[bytes], bool], wait_s: float) -> bool:
+        [outcome] = await self.send(False, [query])
+        if not is_wanted(outcome):
+            with contextlib.suppress(TimeoutError):
+                _checked(await self._send(lambda protocol, now: protocol.watch(query, digest(outcome), now), wait_s))
+        return True
+
+
+def _checked(outcome: bytes | Exception) -> bytes:
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome

@@ -1,0 +1,196 @@
+"""
+What `raftctl lock` and `raftctl jobs put` ask of the parts.
+
+The same code runs in two places. Behind the admin port, a server runs it for raftctl (`coordination.py`). With
+`--connect`, raftctl runs it, and sends the calls to the clients' port (`cli/client_port.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from msgspec import inspect as kinds
+
+from txraft.admin.problems import BadRequest
+from txraft.errors import UpgradePending
+from txraft.typed.description import MethodInfo
+from txraft.typed.json_calls import MethodRaised, WrongArguments, arguments_from_texts, call_from_json, result_as_json
+from txraft.typed.json_values import loads
+from txraft.typed.parts import full_name
+
+Answer = dict[str, Any]
+
+_METHODS = {"Locks": ("acquire", "renew", "release", "once", "token"), "Jobs": ("put", "claim", "finish_and_claim")}
+"""A client doesn't know the classes of the parts, so it recognizes them by their methods."""
+
+
+class Transport(Protocol):
+    """A way to the machine. Its coroutines raise a `Refusal` if there is no outcome."""
+
+    @property
+    def methods(self) -> Mapping[str, MethodInfo]:
+        """The active commands and queries, by name."""
+
+    async def send(self, is_command: bool, calls: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the outcomes of commands, or of queries."""
+
+    async def wait(self, query: bytes, is_wanted: Callable[[bytes], bool], wait_s: float) -> bool:
+        """Wait at most so long for a wanted outcome of a query. Return False at once if too many callers wait."""
+
+
+def choose(kind: str, paths: Sequence[str], part: str | None) -> list[str]:
+    """Return those of the paths of a class's parts that are meant: all, or only `part`. :raises BadRequest: none."""
+    if not paths:
+        raise BadRequest(
+            f"this cluster's state machine has no {kind.lower()}; use a cluster with state_machine=coordinator, or "
+            f"give your own machine a {kind} part"
+        )
+    if part is not None and part not in paths:
+        raise BadRequest(f"the state machine has no {kind} part {part!r}; use {' or '.join(map(repr, paths))}")
+    return [*paths] if part is None else [part]
+
+
+class PartRequests:
+    """The coroutines fail like the transport's, or with `BadRequest`. All but `put` are idempotent."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    # -- jobs
+
+    async def put(self, payload: str, part: str | None = None, **options: Any) -> Answer:
+        """
+        Queue a job. Return its `id`, and the `part`.
+
+        :param payload: as a person types it: JSON, or a plain text.
+        :param options: those of `Jobs.put`, but with `delay_ms` and `backoff_ms`.
+        """
+        path = self.path_of("Jobs", part)
+        method = self._method(path, "put")
+        arguments = {
+            name.removesuffix("_ms"): value / 1000 if name.endswith("_ms") else value for name, value in options.items()
+        }
+        return {"part": path, "id": await self.call(path, "put", **_payload(method, payload), **arguments)}
+
+    # -- locks
+
+    async def lock(self, action: str, part: str | None = None, **fields: Any) -> Answer:
+        """Do "acquire", "renew", "release", "once" or "finish"."""
+        answer: Answer = await getattr(self, f"_{action}")(self.path_of("Locks", part), **fields)
+        return answer
+
+    async def _acquire(self, path: str, name: str, claim: str, lease_ms: int, owner: str, wait_ms: int) -> Answer:
+        """After a wait, the caller must ask again. So a caller that has died meanwhile gets no whole lease."""
+        token = await self.call(path, "acquire", name, claim, lease_ms / 1000, owner, 1, wait_ms > 0)
+        if token is not None:
+            return {"token": token, "owner": owner, "pause_ms": 0}
+        holder, method = await self.call(path, "owner", name), self._method(path, "token")
+
+        def is_turn(outcome: bytes) -> bool:
+            return _result(method, outcome) is not None
+
+        if wait_ms and await self._transport.wait(_encode(method, (name, claim), {}), is_turn, wait_ms / 1000):
+            wait_ms = 0
+        return {"token": None, "owner": holder, "pause_ms": min(wait_ms, 1000)}
+
+    async def _renew(self, path: str, name: str, token: int, lease_ms: int) -> Answer:
+        return {"is_held": await self.call(path, "renew", name, token, lease_ms / 1000)}
+
+    async def _release(self, path: str, name: str, claim: str) -> Answer:
+        await self.call(path, "release", name, claim)
+        return {}
+
+    async def _once(
+        self, path: str, name: str, claim: str, period_ms: int, owner: str = "", after_failure: bool = False
+    ) -> Answer:
+        """:param after_failure: ask for the turn only if the last run has failed. Say whether that may still happen."""
+        if full_name(path, "finish_once") not in self._transport.methods:
+            return {"is_turn": await self.call(path, "once", name, period_ms / 1000, claim), "is_recorded": False}
+        before = await self.call(path, "last_run", name) if after_failure else None
+        # The caller's own run has begun if it repeats this request.
+        may_ask = before is None or before["status"] or before["owner"] == owner
+        is_turn = bool(may_ask and await self.call(path, "once", name, period_ms / 1000, claim, owner))
+        answer = {"is_turn": is_turn, "is_recorded": True}
+        if after_failure and not is_turn:
+            run = await self.call(path, "last_run", name)
+            is_pending = run is not None and (run["status"] is None or run != before)
+            answer |= {"is_pending": is_pending, "is_held": await self.call(path, "owner", name) is not None}
+        return answer
+
+    async def _finish(self, path: str, name: str, claim: str, status: int, give_back: bool = False) -> Answer:
+        await self.call(path, "finish_once", name, claim, status, give_back)
+        return {}
+
+    # -- find and call the parts
+
+    def path_of(self, kind: str, part: str | None) -> str:
+        """Return the path of the only part of a class, or `part`. A schedule's jobs count only if they are named."""
+        methods = self._transport.methods
+        owners = dict.fromkeys(name.rpartition(".")[0] for name in methods)
+        paths = [path for path in owners if all(full_name(path, name) in methods for name in _METHODS[kind])]
+        paths = choose(kind, paths, part)
+        paths = [path for path in paths if not (kind == "Jobs" and self._is_of_schedule(path))] or paths
+        if len(paths) > 1:
+            raise BadRequest(f"the state machine has the {kind} parts {' and '.join(paths)}; choose one with --part")
+        return paths[0]
+
+    def _is_of_schedule(self, path: str) -> bool:
+        owner, _, name = path.rpartition(".")
+        adding = self._transport.methods.get(full_name(owner, "add"))
+        return name == "jobs" and adding is not None and {"every", "cron"} <= {each.name for each in adding.parameters}
+
+    def _method(self, path: str, name: str) -> MethodInfo:
+        if full_name(path, name) not in self._transport.methods:
+            raise _too_old(path)
+        return self._transport.methods[full_name(path, name)]
+
+    async def call(self, path: str, name: str, /, *args: object, **kwargs: object) -> Any:
+        """Return the result of a command or query. The arguments and the result have the form of JSON."""
+        method = self._method(path, name)
+        [outcome] = await self._transport.send(method.is_command, [_encode(method, args, kwargs)])
+        return _result(method, outcome)
+
+    async def call_each(self, name: str, calls: Sequence[tuple[str, Sequence[object]]]) -> list[Any]:
+        """Return the results of a command that is called with each of these paths and arguments."""
+        methods = [self._method(path, name) for path, _ in calls]
+        encoded = [_encode(method, args, {}) for method, (_, args) in zip(methods, calls, strict=True)]
+        return [*map(_result, methods, await self._transport.send(True, encoded))]
+
+
+def _too_old(path: str) -> BadRequest:
+    part = f"the part {path}" if path else "the state machine"
+    return BadRequest(f"{part} still has its old version, which can't do this; install this txraft on all servers")
+
+
+def _payload(method: MethodInfo, text: str) -> Answer:
+    parameter = method.parameters[0]
+    # Broken JSON must not become a text without a word.
+    is_json = text.lstrip()[:1] in ("{", "[", '"')
+    try:
+        return arguments_from_texts(
+            method, [(parameter.name, text)], by_hand=not (is_json or isinstance(parameter.kind, kinds.AnyType))
+        )
+    except WrongArguments as error:
+        if isinstance(parameter.kind, kinds.AnyType) and not is_json:
+            return {parameter.name: text}
+        raise BadRequest(str(error)) from None
+
+
+def _encode(method: MethodInfo, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+    if len(args) > len(method.parameters):
+        raise _too_old(method.part)
+    named = {each.name: value for each, value in zip(method.parameters, args, strict=False)}
+    try:
+        return call_from_json(method, {**named, **kwargs})
+    except WrongArguments as error:
+        raise BadRequest(str(error)) from None
+
+
+def _result(method: MethodInfo, outcome: bytes) -> Any:
+    try:
+        return loads(result_as_json(method, outcome))
+    except MethodRaised as error:
+        raise BadRequest(error.message or error.name) from None
+    except UpgradePending as error:
+        raise BadRequest(str(error)) from None
