@@ -273,7 +273,7 @@ def test_the_lease_of_a_lock_counts_from_the_request(shop: Shop, name: str, monk
 
 def test_the_lease_of_a_job_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
     shop.mails.put("a", queue=name)
-    slow = SlowAnswers(monkeypatch, Jobs.claim)
+    slow = SlowAnswers(monkeypatch, Jobs.claim_next)
     with contextlib.closing(iter(shop.mails.work(name, lease=slow.LEASE))) as loop, next(loop) as job:
         seen = slow.now, slow.held_at(lambda: job.is_held, 89, 91)
     assert seen == (slow.DELAY_S, [True, False])
@@ -438,7 +438,12 @@ def test_a_cancellation_ends_the_loop_and_the_attempt(run: Run, shop: Shop, name
         with pytest.raises(kind):
             async for job in client.part(Shop.mails).work(name):
                 async with job:
-                    raise kind
+                    if kind is CancelledError:
+                        raise kind
+                    asyncio.current_task().cancel()
+                    await asyncio.Event().wait()
+        if kind is not CancelledError:
+            asyncio.current_task().uncancel()
 
     shop.mails.put("a", queue=name, attempts=1)
     run(work)

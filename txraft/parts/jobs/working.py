@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
+import os
 import secrets
 import sys
-import threading
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import timedelta
@@ -14,10 +15,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 
 from txraft.client import Remote
-from txraft.errors import AnswerNotKept, Unavailable
+from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR
-from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Lease, clock, log
+from txraft.parts.jobs.stopping import Cause, Orders
+from txraft.parts.jobs.texts import valid
+from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.state import Claimed, Jobs
@@ -28,8 +31,14 @@ R = TypeVar("R")
 TURN_S = 0.1
 """How long an idle worker lets each one ahead of it take a due job."""
 MAX_TURNS = 10
-SPARE_S = 0.5
+PREFETCHED_S = 0.5
 """How long a job that was claimed with the last finish may wait for the loop. Then other workers should get it."""
+CLOSED_S = 0.25
+"""How often a blocking loop that waits for a job looks whether its client was closed."""
+OLD_VERSION_S = 1.0
+"""How long a worker uses the commands of version 1 before it tries those of version 2 again."""
+MAX_TIMEOUTS = 3
+"""If the cluster answers so many claims, but the payload never arrives in time, the attempt fails."""
 OTHER_CLASS_S = 1.0
 """A worker whose class has another payload type than the active one pauses so long after each claim."""
 
@@ -41,17 +50,20 @@ class Job(Generic[T]):
     One attempt at a job. Do the work inside of `with job` or `async with job`.
 
     At the end, the job is finished. After an exception, the attempt has failed: the exception is logged, and the loop
-    goes on. `KeyboardInterrupt`, `SystemExit` and a cancellation pass through.
+    goes on. `KeyboardInterrupt`, `SystemExit` and a cancellation of the worker's task pass through.
 
     :ivar id: the same in each attempt. Use it to make the work idempotent.
     :ivar attempt: 1 for the first attempt.
-    :ivar token: a fencing token. Each later attempt gets a higher one.
+    :ivar is_last_attempt: whether the job fails for good if this attempt does. False while a server runs txraft 0.3.
+    :ivar token: a fencing token. Each later attempt gets a higher one. Pass it and `id` to a command that calls
+        `Jobs.complete`.
     """
 
-    def __init__(self, loop: _Loop[T], claimed: Claimed[T], lease: Lease) -> None:
+    def __init__(self, loop: _Loop[T], claimed: Claimed[T], lease: Lease, attempts: int = 0) -> None:
         self.id = claimed.id
         self.payload = claimed.payload
         self.attempt = claimed.attempt
+        self.is_last_attempt = claimed.attempt == attempts
         self.token = claimed.token
         self._loop = loop
         self._lease = lease
@@ -86,6 +98,11 @@ class Job(Generic[T]):
         self._state = "running"
         return self
 
+    def _end(self) -> None:
+        self._state = "over"
+        if not self._lease.is_inherited:
+            self._lease.stop()
+
 
 class Worker(Generic[T]):
     """What `Jobs.work` returns. Each `for` or `async for` over it runs one job at a time."""
@@ -100,7 +117,7 @@ class Worker(Generic[T]):
 
     def stop(self) -> None:
         """
-        Let the loops end after their current jobs.
+        Let the loops end after their current jobs. If you cancel a loop's task after this, its attempt doesn't count.
 
         Any thread and any signal handler may call this. With Twisted, only the reactor's thread may.
         """
@@ -117,7 +134,8 @@ class Worker(Generic[T]):
                 yield job
         finally:
             twin.close()
-            leases.with_twin(self._client, loop.close())
+            loop.close()
+            loop.leave_blocking()
 
     async def __aiter__(self) -> AsyncIterator[Job[T]]:
         leases.require_may_await(self._client, "for")
@@ -126,50 +144,54 @@ class Worker(Generic[T]):
             while job := await loop.next():
                 yield job
         except GeneratorExit:
-            # After `break`, the garbage collector gets here, and may not allow `await`. It may also run after the
-            # end of the program, when no thread can start.
-            leave = partial(leases.with_twin, self._client, loop.close())
-            with contextlib.suppress(RuntimeError):
-                if not sys.is_finalizing():
-                    leases.start_thread("worker", leave, is_daemon=not loop.may_have_job)
+            # After `break`, the garbage collector gets here, and may not allow `await`.
+            loop.close()
+            loop.leave_soon()
             raise
         except BaseException:
-            await loop.close()(self._client)
+            await loop.close_and_leave()
             raise
-        await loop.close()(self._client)
+        await loop.close_and_leave()
 
 
 class _Loop(Generic[T]):
     """
     One loop over a `Worker`. The servers know it by a name, under which it has one job at most.
 
-    The finish of a job also claims the next one, the spare. A thread renews the lease of the current job. It also gives
-    the spare back if the program doesn't come for it.
+    The finish of a job also prefetches the next one. The client's `Keeper` renews the lease of the current job. It also
+    gives the prefetched job back if the program doesn't come for it.
 
     :ivar remote: for the program's thread or event loop.
-    :ivar may_have_job: whether the servers may have a job under this name.
     """
 
     def __init__(self, worker: Worker[T], remote: Remote) -> None:
         self.remote = remote
-        self.may_have_job = False
         self._worker = worker
         self._jobs, self._queue, self._duration = worker._jobs, worker._queue, worker._duration
         self._name = _new_name()
+        self._pid = os.getpid()
+        self._keeper = leases.Keeper.of(worker._client)
+        self._start = leases.starter()
         self._outage = leases.Outage("a worker")
+        self._orders = Orders(remote)
         self._job: Job[T] | None = None
-        self._spare: Job[T] | None = None
-        self._spare_lock = threading.Lock()
+        self._prefetched: Job[T] | None = None
+        self._prefetched_lock = leases.real_lock()
+        self._prefetched_timer: leases.Timer | None = None
+        self._may_have_job = False  # Whether the servers may have a job under this name.
         self._is_idle = False  # Whether the servers list this worker as idle.
         self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
+        self._old_until = 0.0  # Up to this time, version 1 of `Jobs` counts as active.
+        self._timeouts = 0  # How often in a row a claim has worked, and its payload hasn't arrived.
+        self._goodbyes: list[tuple[Any, ...]] = []  # Commands and their arguments that the servers must still get.
         self._interrupt: Callable[[], object] | None = None
-        self._is_closed = threading.Event()
-        leases.start_thread("worker", self._keep)
+        self._is_closed = False
         worker._loops.append(self)
+        _unfinished[self] = None
 
     @property
     def _is_inherited(self) -> bool:
-        return self._job is not None and self._job._lease.is_inherited
+        return self._pid != os.getpid()
 
     # -- getting a job
 
@@ -181,12 +203,13 @@ class _Loop(Generic[T]):
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
             raise Unavailable("the client was closed")
-        with self._spare_lock:
-            job, self._spare = self._spare, None
+        job = self._take_prefetched()
         if job is None or job._lease.until(FRESH) <= 0:
             job = await self._fetch_until_stopped()
         self._job = None if self._worker._is_stopped else job
-        return self._job
+        if job := self._job:
+            self._keeper.keep(job._lease, self._jobs.renew, job.id, job.token, self._duration)
+        return job
 
     def interrupt(self) -> None:
         """End the wait for a job, if there is one."""
@@ -194,28 +217,43 @@ class _Loop(Generic[T]):
             interrupt()
 
     async def _fetch_until_stopped(self) -> Job[T] | None:
+        self._orders.forget()
         fetching, interrupt = _interruptible(self.remote, self._fetch())
-        self._interrupt = interrupt
+        # A new object for each wait, so that `_watch_client` can tell when its own is over.
+        self._interrupt = interrupt = partial(interrupt)
         try:
             if self._worker._is_stopped:
                 interrupt()
+            elif self.remote.is_blocking and not self.remote._ends_idle_workers:
+                self._watch_client(interrupt)
             return await fetching
         except (Exception, asyncio.CancelledError):
-            task = asyncio.current_task() if self.remote.is_asyncio else None
-            if not self._worker._is_stopped or (task is not None and task.cancelling()):
+            if not self._worker._is_stopped or self._orders.is_task_cancelled:
                 raise
             return None
         finally:
             self._interrupt = None
 
+    def _watch_client(self, interrupt: Callable[[], object]) -> None:
+        """End a wait when the program closes its client. The loop's own twin would go on."""
+        if self._interrupt is not interrupt:
+            return
+        if self._worker._client.is_closed:
+            self._start("worker", interrupt)
+        else:
+            self._keeper.call_later(CLOSED_S, partial(self._watch_client, interrupt))
+
     async def _fetch(self) -> Job[T] | None:
+        may_wait = not self.remote._ends_idle_workers
         while not self._worker._is_stopped:
             try:
-                if self._is_idle:
+                if self._is_idle and may_wait:
                     await self._wait_for_turn()
                 _, job = await self._claim(None)
-                if job is not None and job._lease.until(FRESH) > 0:
+                if job is not None and await self._is_fresh(job):
                     return job
+                if (self._is_idle or self._has_other_class) and not may_wait:
+                    break
                 if self._has_other_class:
                     await self.remote.sleep(OTHER_CLASS_S)
             except PASSING as error:
@@ -235,40 +273,125 @@ class _Loop(Generic[T]):
             if ahead == 0:
                 return
 
+    async def _is_fresh(self, job: Job[T]) -> bool:
+        """Return whether enough of the lease is left to begin. A large payload would be as slow in each new claim."""
+        if job._lease.until(FRESH) <= 0:
+            asked = clock()
+            if await self.remote.call(self._jobs.renew, job.id, job.token, self._duration):
+                job._lease.asked = asked
+        return job._lease.until(FRESH) > 0
+
     async def _claim(self, done: Job[T] | None) -> tuple[bool, Job[T] | None]:
         """Finish a job if there is one, and claim another. Return whether the finish counted, and the new job."""
         asked = clock()
-        self.may_have_job, self._is_idle = True, False
+        self._may_have_job, self._is_idle = True, False
+        self._goodbyes.clear()
         try:
-            counted, claimed = await self._send_claim(done)
-        except TypeError as error:
-            await self._leave_unread(error)
+            counted, attempts, claimed = await self._send_claim(done)
+        except _Undeliverable as undeliverable:
+            await self._leave_unread(*undeliverable.args)
             return True, None
         self._outage.end()
-        self._has_other_class = False
-        self.may_have_job, self._is_idle = claimed is not None, claimed is None
-        return counted, None if claimed is None else Job(self, claimed, Lease(self._duration, asked))
+        self._has_other_class, self._timeouts = False, 0
+        self._may_have_job, self._is_idle = claimed is not None, claimed is None
+        return counted, None if claimed is None else Job(self, claimed, Lease(self._duration, asked), attempts)
 
-    async def _leave_unread(self, error: TypeError) -> None:
-        """Give back a job whose payload this worker can't read. The attempt counts only if the job is to blame."""
+    async def _send_claim(self, done: Job[T] | None) -> tuple[bool, int, Claimed[T] | None]:
+        """Return what `Jobs.claim_next` does. :raises _Undeliverable:"""
+        try:
+            return await self._call_claim(done, with_payload=True)
+        except Exception as error:
+            if not self._may_be_of_payload(error):
+                raise
+            # The claim is repeated, since the error may have rolled it back.
+            _, attempts, _ = await self._call_claim(done, with_payload=False)
+            claimed = await self._read_job(error)
+            if claimed is None and clock() < self._old_until and not isinstance(error, AnswerNotKept):
+                raise
+            return True, attempts, claimed
+
+    async def _call_claim(self, done: Job[T] | None, with_payload: bool) -> tuple[bool, int, Claimed[T] | None]:
+        jobs, arguments = self._jobs, (self._name, self._duration, self._queue)
+        if clock() >= self._old_until:
+            finished = None if done is None else (done.id, done.token)
+            try:
+                return await self.remote.call(jobs.claim_next, *arguments, finished, with_payload)
+            except UpgradePending:
+                self._old_until = clock() + OLD_VERSION_S
+        if not with_payload:
+            # Version 1 has no rollback, so the first claim has counted.
+            return True, 0, None
+        if done is None:
+            return True, 0, await self.remote.call(jobs.claim, *arguments)
+        counted, claimed = await self.remote.call(jobs.finish_and_claim, done.id, done.token, *arguments)
+        return counted, 0, claimed
+
+    async def _read_job(self, first: Exception) -> Claimed[T] | None:
+        """
+        Ask for this worker's job after an error. A query may have a larger result than a command.
+
+        :raises _Undeliverable: the payload is to blame. Nothing checks one that the owner's command puts.
+        """
+        try:
+            claimed = await self.remote.call(self._jobs.job_of, self._name)
+        except Unavailable as error:
+            self._timeouts += 1
+            if self._timeouts < MAX_TIMEOUTS or self.remote.is_closed:
+                raise
+            raise _Undeliverable(error) from None
+        except Exception as error:
+            if isinstance(error, AnswerNotKept) or type(error) is type(first):
+                raise _Undeliverable(error) from None
+            if isinstance(first, AnswerNotKept) and self._may_be_of_payload(error):
+                return await self._read_job(error)
+            raise
+        if not isinstance(first, AnswerNotKept | CommandFailed | TypeError):
+            # It came only once, so it is the program's, such as that of a signal handler.
+            raise first
+        return claimed
+
+    def _may_be_of_payload(self, error: Exception) -> bool:
+        if isinstance(error, Refusal):
+            return isinstance(error, AnswerNotKept)
+        # Any other error may come from the payload's class.
+        return self._orders.cause_of(error) is Cause.TROUBLE
+
+    async def _leave_unread(self, error: Exception) -> None:
+        """Give back a job whose payload this worker can't get. The attempt counts only if the job is to blame."""
         was_known, self._has_other_class = self._has_other_class, not await self.remote.is_active(self._jobs.put)
         if not self._has_other_class:
-            # Nothing checks the type of a payload that the owner's command puts.
-            log.error("a worker can't read the payload of a job: %s", error)
+            log.error("a worker can't read the payload of a job: %s", _text_of(error))
         elif not was_known:
             log.warning("a worker waits, since the active class has another payload type, as in a migration: %s", error)
-        problem = None if self._has_other_class else _text_of(error)
+        problem = None if self._has_other_class else f"the payload can't be delivered: {_text_of(error)}"
         await self.remote.call(self._jobs.leave, self._name, self._queue, problem)
+        self._may_have_job, self._timeouts = False, 0
 
-    async def _send_claim(self, done: Job[T] | None) -> tuple[bool, Claimed[T] | None]:
-        jobs, arguments = self._jobs, (self._name, self._duration, self._queue)
-        try:
-            if done is None:
-                return True, await self.remote.call(jobs.claim, *arguments)
-            return await self.remote.call(jobs.finish_and_claim, done.id, done.token, *arguments)
-        except AnswerNotKept:
-            # The payload is too large for the result of a command, but not for that of a query.
-            return True, await self.remote.call(jobs.job_of, self._name)
+    # -- the prefetched job
+
+    def _put_aside(self, job: Job[T]) -> None:
+        """Keep a job for the next step of the loop, but not for long."""
+        self._prefetched = job
+        patience_s = job._lease.asked + min(PREFETCHED_S, RENEWED * job._lease.seconds) - clock()
+        self._prefetched_timer = self._keeper.call_later(patience_s, partial(self._give_back, job))
+
+    def _take_prefetched(self) -> Job[T] | None:
+        if self._prefetched_timer is not None:
+            self._prefetched_timer.cancel()
+        with self._prefetched_lock:
+            job, self._prefetched, self._prefetched_timer = self._prefetched, None, None
+        return job
+
+    def _give_back(self, job: Job[T]) -> None:
+        """This runs in the keeper's thread."""
+        # A new name, or the `leave` could hit the next job of this loop.
+        new_name = _new_name()
+        with self._prefetched_lock:
+            if self._prefetched is not job:
+                return
+            name, self._name, self._prefetched = self._name, new_name, None
+        self._goodbyes.append((self._jobs.leave, name, self._queue))
+        self._keeper.send(self._jobs.leave, name, self._queue)
 
     # -- ending a job
 
@@ -276,87 +399,141 @@ class _Loop(Generic[T]):
         """Tell the servers how the body of `with job` has ended. Return whether to suppress the error."""
         if self._is_inherited:
             return False
+        cause = None if error is None else self._orders.cause_of(error)
+        self._orders.forget()
         try:
             if error is None:
                 await self._finish(job)
-            elif isinstance(error, Exception) and not _is_cancellation(error):
+            elif cause is Cause.TROUBLE:
                 log.error("job %d has failed in attempt %d", job.id, job.attempt, exc_info=error)
-                await self._insist(lambda: self.remote.call(self._jobs.fail, job.id, job.token, _text_of(error)))
+                await self._insist(self._jobs.fail, job.id, job.token, _text_of(error))
                 return True
-            elif isinstance(error, KeyboardInterrupt):
-                await leases.say_goodbye(self.remote, self._jobs.leave, self._name, self._queue)
-                self.may_have_job = False
+            elif cause is Cause.CTRL_C or (cause is Cause.CANCELLED and self._worker._is_stopped):
+                await self._say_goodbye(self._jobs.leave, self._name, self._queue)
             elif not isinstance(error, GeneratorExit):
-                # This counts, since the job itself may be the cause: it may call `sys.exit`, or exceed a timeout.
-                await leases.say_goodbye(self.remote, self._jobs.fail, job.id, job.token, _text_of(error))
-                self.may_have_job = False
+                await self._say_goodbye(self._jobs.fail, job.id, job.token, _text_of(error))
             return False
         finally:
-            job._state = "over"
+            job._end()
+            if self._is_closed and self._goodbyes:
+                self.leave_soon()
 
     async def _finish(self, job: Job[T]) -> None:
-        async def attempt() -> bool:
-            if self._worker._is_stopped:
-                return await self.remote.call(self._jobs.finish, job.id, job.token)
-            counted, self._spare = await self._claim(job)
+        async def finish_and_claim() -> bool:
+            counted, prefetched = await self._claim(job)
+            if prefetched is not None:
+                self._put_aside(prefetched)
             return counted
 
+        if not await self._insist(self._jobs.finish, job.id, job.token, while_open=finish_and_claim):
+            log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job.id)
+
+    async def _insist(
+        self, command: Callable[..., bool], *arguments: object, while_open: Callable[[], Awaitable[bool]] | None = None
+    ) -> bool:
+        """
+        Repeat a command until the cluster answers, and return the answer. Return False if the worker was stopped.
+
+        :param while_open: does the same and more. It replaces the command while the loop may go on.
+        """
         try:
-            counted = await self._insist(attempt)
+            while True:
+                try:
+                    if while_open is None or self._worker._is_stopped or self._is_closed:
+                        return await self.remote.call(command, *arguments)
+                    return await while_open()
+                except PASSING as error:
+                    if self._worker._is_stopped:
+                        self._goodbyes.append((command, *arguments))
+                        return False
+                    await self._outage.endure(self.remote, error)
         except GeneratorExit:
             raise
         except BaseException:
-            # Such as Ctrl-C. The work is done, so it shouldn't be repeated.
-            await leases.say_goodbye(self.remote, self._jobs.finish, job.id, job.token)
+            # Such as Ctrl-C, or a closed client. The attempt is over, so it shouldn't be repeated.
+            await self._say_goodbye(command, *arguments)
             raise
-        if not counted:
-            log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job.id)
 
-    async def _insist(self, attempt: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
-        """Repeat a call until the cluster answers, and return the answer. Return False if the worker was stopped."""
-        while True:
-            try:
-                return await attempt()
-            except PASSING as error:
-                if self._worker._is_stopped:
-                    return False
-                await self._outage.endure(self.remote, error)
+    async def _say_goodbye(self, command: Callable[..., object], *arguments: object) -> None:
+        """Try a command for a short time. If that fails, the end of the loop tries again."""
+        self._goodbyes.append(goodbye := (command, *arguments))
+        with contextlib.suppress(Refusal):
+            await self.remote.within(GOODBYE_S).call(command, *arguments)
+            self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
-    def close(self) -> Callable[[Remote], Coroutine[Any, Any, None]]:
-        """End this loop. Return a function that tells the servers, which takes back a job that hasn't begun."""
-        self._is_closed.set()
+    # -- ending the loop
+
+    def close(self) -> None:
+        """End this loop. One of the `leave` methods must follow, which takes back a job that hasn't begun."""
+        self._is_closed = True
         self._worker._loops.remove(self)
-        is_running = self._job is not None and self._job._state == "running"
-        if self._job is not None:
-            self._job._state = "over"
+        if self._is_inherited:
+            return
+        self._take_prefetched()
+        # Another thread or task may still work on the job.
+        if self._job is None or self._job._state != "running":
+            self._goodbyes.append((self._jobs.leave, self._name, self._queue))
+            if self._job is not None:
+                self._job._end()
 
-        async def leave(remote: Remote) -> None:
-            # Another thread or task, or the parent process, may still work on the job.
-            if not (is_running or self._is_inherited):
-                await leases.say_goodbye(remote, self._jobs.leave, self._name, self._queue)
+    async def close_and_leave(self) -> None:
+        """End this loop, and tell the servers with the program's client, or else without it."""
+        self.close()
+        try:
+            await self._leave(self.remote)
+        except BaseException:
+            self.leave_soon()
+            raise
+        # As at the end of `asyncio.run`, which cancels what is left of the loop after the client has gone.
+        if self.remote.is_closed:
+            self.leave_soon()
+        else:
+            _unfinished.pop(self, None)
 
-        return leave
+    def leave_soon(self) -> None:
+        """Tell the servers in a thread. If the program is already ending, `_leave_at_exit` does it."""
+        if not self._goodbyes:
+            _unfinished.pop(self, None)
+        elif not sys.is_finalizing():
+            with contextlib.suppress(RuntimeError):
+                leases.start_thread("worker", self.leave_blocking, is_daemon=not self._may_have_job)
 
-    # -- the thread
+    def leave_blocking(self) -> None:
+        """Tell the servers, and wait for that."""
+        try:
+            if self._goodbyes:
+                leases.with_twin(self._worker._client, self._leave)
+        finally:
+            _unfinished.pop(self, None)
 
-    def _keep(self) -> None:
-        client, seconds = self._worker._client, self._duration.total_seconds()
-        while not self._is_closed.wait(min(SPARE_S, RENEWED * seconds) / 2):
-            job = self._job
-            # Also after the lease has ended by this clock. If the cluster was down, so was its clock.
-            if job and job._state != "over" and not job._lease.is_refused and job._lease.until(RENEWED) <= 0:
-                job._lease.renew(client, None, self._jobs.renew, job.id, job.token, self._duration)
-            self._return_spare(min(SPARE_S, RENEWED * seconds))
-            if self.remote.is_blocking and client.is_closed:
-                self.interrupt()
+    async def _leave(self, remote: Remote) -> None:
+        # In order, and none after a failure: `leave` before `finish` would let the job run again.
+        with contextlib.suppress(Refusal):
+            while self._goodbyes and not self._is_inherited:
+                goodbye = self._goodbyes[0]
+                await remote.within(GOODBYE_S).call(*goodbye)
+                self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
-    def _return_spare(self, patience_s: float) -> None:
-        with self._spare_lock:
-            if self._spare is None or clock() < self._spare._lease.asked + patience_s:
-                return
-            # A new name, or the `leave` could hit the next job of this loop.
-            name, self._name, self._spare = self._name, _new_name(), None
-        leases.with_twin(self.remote, lambda twin: leases.say_goodbye(twin, self._jobs.leave, name, self._queue))
+    def leave_at_exit(self) -> None:
+        """Give back a prefetched job of a loop that nothing has ended."""
+        if not self._is_inherited and self._may_have_job:
+            if self._take_prefetched() is not None:
+                self._goodbyes.append((self._jobs.leave, self._name, self._queue))
+            self.leave_blocking()
+
+
+class _Undeliverable(Exception):
+    """The worker has a job, but can't get its payload. The argument is the error that says why."""
+
+
+_unfinished: dict[_Loop[Any], None] = {}
+"""The loops that may still have something to tell the servers."""
+
+
+@atexit.register
+def _leave_at_exit() -> None:
+    for loop in [*_unfinished]:
+        loop.leave_at_exit()
 
 
 def _interruptible(remote: Remote, work: Coroutine[Any, Any, R]) -> tuple[Awaitable[R], Callable[[], object]]:
@@ -373,17 +550,10 @@ def _interruptible(remote: Remote, work: Coroutine[Any, Any, R]) -> tuple[Awaita
     return deferred, deferred.cancel
 
 
-def _is_cancellation(error: Exception) -> bool:
-    """Return whether this is Twisted's `CancelledError`. Unlike that of asyncio, it is an `Exception`."""
-    defer = sys.modules.get("twisted.internet.defer")
-    return defer is not None and isinstance(error, defer.CancelledError)
-
-
 def _new_name() -> str:
     return f"{leases.process_name()}/{secrets.token_hex(8)}"
 
 
 def _text_of(error: BaseException) -> str:
     """Return an error as a short text that can be encoded."""
-    text = "".join(traceback.format_exception_only(error)).strip()
-    return text[:MAX_ERROR].encode(errors="backslashreplace").decode()
+    return valid("".join(traceback.format_exception_only(error)).strip()[:MAX_ERROR])
