@@ -7,7 +7,6 @@ import importlib
 import json
 import pathlib
 import shutil
-import subprocess
 import threading
 import urllib.request
 from datetime import timedelta
@@ -18,8 +17,6 @@ import redis
 from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
-    ROOT,
-    TWISTD,
     ask,
     free_ports,
     run,
@@ -28,12 +25,10 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
+from tests.support.releases import RELEASES, check_out, server_command
 from txraft.client import connect
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
-
-RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9"}
-
 
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 
@@ -41,13 +36,7 @@ DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 @pytest.fixture(scope="module")
 def release(request, tmp_path_factory):
     """A directory with the packages of a release, from the repository's history."""
-    command = ["git", "-C", str(ROOT), "archive", RELEASES[request.param], "txraft", "twisted"]
-    archive = subprocess.run(command, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout lacks the history: {archive.stderr.decode().strip()}")
-    directory = tmp_path_factory.mktemp("release")
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
-    return directory
+    return check_out(request.param, tmp_path_factory.mktemp("release"))
 
 
 class Servers:
@@ -62,10 +51,7 @@ class Servers:
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
 
     def start_old(self, server):
-        # If this checkout is installed, its plugins are in Twisted's own directory, which would come first.
-        plugins = f"import twisted.plugins as p; p.__path__[:] = [{str(self._release / 'twisted' / 'plugins')!r}]"
-        twistd = [*TWISTD[:-1], f"{plugins}; {TWISTD[-1]}"]
-        command = ["env", f"PYTHONPATH={self._release}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
+        command = server_command(self._release)
         server.process = self._stack.enter_context(started(command, server.directory))
 
     def start_new(self, server):
