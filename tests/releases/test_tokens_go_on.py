@@ -15,7 +15,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports
 from tests.support.real_servers import Server
 from tests.support.releases import check_out, server_command
 from txraft.client import connect
-from txraft.errors import UpgradePending
+from txraft.errors import OutcomeUnknown, UpgradePending
 from txraft.parts import Coordinator, Holder
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -81,6 +81,9 @@ class Site:
 
     def draw(self, name: str) -> list[int]:
         """Return a new token of a lock, and a new id and token of a job."""
+        # This fails once if the client has opened its session after the backup.
+        with contextlib.suppress(OutcomeUnknown):
+            self.client.locks.release(name, "nobody")
         token = self.client.locks.acquire(name, "claim", HOUR)
         self.client.jobs.put("a job", queue=name)
         job = self.client.jobs.claim(name, HOUR, name)
@@ -168,5 +171,6 @@ def test_a_recovered_cluster_refuses_a_server_of_0_3_and_does_not_stop_it(tmp_pa
     wait_until(lambda: (other.directory / "raft-data" / "raft.state").exists(), "the old server runs")
     server.start(stack)
     assert have_risen([n + 1000 for n in before], site.draw("b"))
+    assert site.client.jobs.totals().put == 2
     wait_until(lambda: "the members stay as they were" in (server.directory / "output").read_text(), "it gives up")
     assert other.process.poll() is None

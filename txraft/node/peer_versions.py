@@ -164,7 +164,8 @@ class Upgrades:
         if leader is not self._leader:
             self._leader, self._earlier_index = leader, raft.log.last_index if raft.log.has_commands() else 0
         if self._machine.version_in_force:
-            return not self.missing(raft)
+            # A recovered server doesn't wait for the empty ones that it adds. So its floor meets the new version.
+            return not self.missing(raft) or (self._server.may_owe_floor and not raft.membership.learners)
         # The log may put a version in force that this machine has yet to learn of.
         return raft.applied_index >= self._earlier_index
 
