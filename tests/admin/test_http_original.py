@@ -229,7 +229,8 @@ def test_values_on_the_page_are_escaped(text):
     count = {tag: len(page.all(tag)) for tag in ("script", "img", "svg", "form", "style", "title", "b", "iframe")}
     assert count == {tag: len(before.all(tag)) for tag in count}
     assert not [name for _, found in page.elements for name in found if name.startswith("on")]
-    assert all(link["href"].startswith(("/stat", "/metrics")) or link["href"] == "/" for link in page.all("a"))
+    pages = ("/", "/application", "/metrics")
+    assert all(link["href"].startswith("/stat") or link["href"] in pages for link in page.all("a"))
     assert text.replace("\r\n", "\n") in page.words.replace("\r\n", "\n")
     assert "Set-Cookie" not in answer.headers
 

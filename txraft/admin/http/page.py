@@ -1,7 +1,8 @@
 """
-The web pages for operators: the dashboard at `/`, and the log at `/stat`. Their files are in `static/`.
+The web pages for operators: the dashboard at `/`, the application at `/application`, and the log at `/stat`.
 
-The dashboard's scripts use the API under `/v1`. The log's page is made here, and works without scripts.
+Their files are in `static/`. The first two have no data: their scripts use the API under `/v1`, which checks the rights.
+The log's page is made here, and works without scripts.
 `twisted.web.template` escapes every value.
 """
 
@@ -52,6 +53,7 @@ def page_endpoints(operations: Operations) -> list[Endpoint]:
 
     return [
         Endpoint("GET", "/", dashboard, text_problem),
+        Endpoint("GET", "/application", lambda request: Response(200, _HTML, files["application.html"]), text_problem),
         Endpoint("GET", "/stat", log, text_problem),
         *(static(name) for name in files if name.rpartition(".")[2] in _TYPES),
     ]

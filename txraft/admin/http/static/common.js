@@ -4,9 +4,9 @@
 export const byId = (id) => document.getElementById(id);
 
 /** Return the JSON answer. Throw an Error with a sentence; its `problem` is the server's error, if there is one. */
-export async function ask(path, body) {
+export async function ask(path, body, signal) {
   const options = body
-    ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) }
+    ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal }
     : { signal: AbortSignal.timeout(2000) };
   // The origin has no user name and password. fetch refuses an address with them.
   const response = await fetch(location.origin + path, options);
@@ -26,6 +26,13 @@ export function pageOf(address) {
 export function element(tag, text = "", properties = {}) {
   const made = Object.assign(document.createElement(tag), properties);
   write(made, text);
+  return made;
+}
+
+/** Return an element with these children. Unlike `element`, this shows a text as it is, so it suits users' texts. */
+export function make(tag, properties, ...children) {
+  const made = Object.assign(document.createElement(tag), properties);
+  made.append(...children);
   return made;
 }
 

@@ -1,0 +1,129 @@
+// The page "Application": the machine's class, and the choice between its methods, its state and its tables.
+// The part of the address after # says what is shown, so a browser's Back and bookmarks work.
+
+import { ask, byId, duration, make, number, write } from "./common.js";
+import { showDoc } from "./forms.js";
+import { showMethods } from "./methods.js";
+import { showState } from "./state.js";
+
+const PAUSE_MS = 1000;
+const RETRY_MS = 5000;
+
+let health = null;
+let counts = [];
+/** The answer of /v1/methods. It is null for the monitoring token, and until the server can serve. */
+let about = null;
+/** The version for which that was last asked, when to ask again, and why there is no answer. */
+let asked = { version: null, retryAt: 0, refusal: null };
+let lost = null;
+
+function showAbout() {
+  const name = about?.name ?? (health.machine.name || "State machine");
+  const version = about?.version || health.machine.version.split(",")[0];
+  byId("name").textContent = name;
+  document.title = `${name} · ${health.server_id} · txraft`;
+  write(byId("seen-from"), `seen from ${health.server_id}`);
+  write(byId("version"), version ? `version ${version}` : "");
+  showDoc(byId("doc"), counts.length ? about?.doc ?? "" : aboutPlugin());
+  const uptime = health.servers.find((each) => each.server_id === health.server_id)?.uptime_s ?? null;
+  write(byId("meaning"), `The counts are those of this server since its start${uptime ? `, ${duration(uptime)} ago` : ""}. `
+    + "Every server runs every command, also when it replays its log. A query runs on one server, and a watch runs it "
+    + "again after new entries. Every exception counts as an error.");
+}
+
+function aboutPlugin() {
+  const address = health.servers.find((each) => each.server_id === health.server_id)?.client_address;
+  const advice = "With a class of your own, derived from `txraft.Machine`, this page has a form for each method and a "
+    + "browser for the state.";
+  if (health.machine.name !== "kv") {
+    return "This state machine is a plugin that takes its commands as bytes. Use its own client"
+      + `${address ? ` at \`${address}\`` : ""} to call it.\n\n${advice}`;
+  }
+  const [, host, port] = address?.match(/^\[?(.*?)\]?:(\d+)$/) ?? [];
+  return "This cluster runs txraft's key-value store. Any Redis client can read and write it"
+    + `${host ? `, such as \`redis-cli -h ${host} -p ${port}\`` : ""}. \`SCAN 0\` lists keys.\n\n${advice}`;
+}
+
+/** A plugin has no counts, but it may have metrics of its own. */
+async function showFigures() {
+  const text = await (await fetch(`${location.origin}/metrics`, { signal: AbortSignal.timeout(RETRY_MS) })).text();
+  const figures = [...text.matchAll(/^txraft_(?:machine|plugin)_(\w+) (\S+)$/gm)].map(([, name, value]) => {
+    const shown = Number.isInteger(+value) ? number(+value) : value;
+    return make("div", {}, make("dt", {}, name.replaceAll("_", " ")), make("dd", {}, shown));
+  });
+  byId("figures").hidden = !figures.length;
+  if (byId("figures").textContent !== figures.map((each) => each.textContent).join("")) {
+    byId("figures").replaceChildren(...figures);
+  }
+}
+
+function showNotice() {
+  const { refusal } = asked, isForbidden = refusal?.problem?.code === "forbidden";
+  let text = "";
+  if (lost) {
+    text = `${lost.problem ? lost.message : "The server doesn't answer."} What you see below is out of date.`;
+  } else if (isForbidden) {
+    text = `You see names and counts only. Forms and the state are for operators: ${refusal.problem.message}.`;
+  } else if (refusal) {
+    text = `This server can't call methods or show the state now. ${refusal.problem ? refusal.message : ""}`;
+  }
+  byId("notice").dataset.state = lost || !isForbidden ? "warning" : "";
+  if (byId("notice").textContent !== text) byId("notice").textContent = text;
+  byId("groups").classList.toggle("out-of-date", Boolean(lost));
+}
+
+/** Ask for the description at first, and again when another version or other code is active. */
+async function describe() {
+  const version = JSON.stringify([health.machine, counts.map((each) => each.name)]);
+  if (version === asked.version && Date.now() < asked.retryAt) return;
+  const mine = (asked = { version, retryAt: Infinity, refusal: asked.refusal });
+  const answer = await ask("/v1/methods", {}, AbortSignal.timeout(RETRY_MS)).catch((error) => error);
+  if (asked !== mine) return;
+  asked.refusal = answer instanceof Error ? answer : null;
+  if (asked.refusal) {
+    if (answer.problem?.code !== "forbidden") asked.retryAt = Date.now() + RETRY_MS;
+  } else {
+    const isFirst = !about;
+    about = answer;
+    if (isFirst) showView();
+  }
+  show();
+}
+
+function show() {
+  showNotice();
+  if (!health) return;
+  showAbout();
+  // Rows without forms would only flash up before the description comes.
+  if (!about && !asked.refusal) return;
+  showMethods(counts, about);
+  byId("views").hidden = !about;
+  if (!about) byId("methods-view").hidden = !counts.length;
+}
+
+function showView() {
+  if (!about) return;
+  const [wanted, query] = location.hash.slice(1).split("?");
+  const view = ["state"].includes(wanted) ? wanted : "methods";
+  for (const link of byId("views").children) {
+    const isShown = link.hash === `#${view}`;
+    byId(`${link.hash.slice(1)}-view`).hidden = !isShown;
+    link.ariaCurrent = isShown ? "page" : null;
+  }
+  if (view === "state") showState(new URLSearchParams(query), about);
+}
+
+addEventListener("hashchange", showView);
+
+for (;;) {
+  try {
+    [health, { methods: counts }] = await Promise.all([ask("/v1/health"), ask("/v1/counts")]);
+    if (counts.length) describe().catch(reportError);
+    else await showFigures();
+    lost = null;
+  } catch (error) {
+    lost = error;
+  }
+  show();
+  await new Promise((resume) => setTimeout(resume, document.hidden || !counts.length ? RETRY_MS : PAUSE_MS));
+}

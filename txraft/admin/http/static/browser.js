@@ -1,0 +1,83 @@
+// What the views of the state and of the tables share: a path, a list, and its pages.
+
+import { fromTemplate, make, number } from "./common.js";
+
+export const PAGE = 50;
+
+/** Return the address of a view. `path` is a list of texts. */
+export function addressOf(view, path, offset = 0) {
+  const query = new URLSearchParams([...path.map((step) => ["path", step]), ...(offset ? [["offset", offset]] : [])]);
+  return `#${view}${query.size ? "?" : ""}${query}`;
+}
+
+/** Return a table. A cell is a text or an element. The first one of each row names the row. */
+export function tableOf(titles, rows, className) {
+  const head = make("tr", {}, ...titles.map((title) => make("th", { scope: "col" }, title)));
+  const body = rows.map((cells) => make("tr", {}, ...cells.map((cell) => make("td", {}, cell))));
+  return make("table", { className }, make("thead", {}, head), make("tbody", {}, ...body));
+}
+
+export class Browser {
+  /**
+   * `load(path, offset, signal)` returns `{content, shown, total, note}`: an element, the numbers of items in it and in
+   * the whole list, and a text for below. `total` is null if there is no list.
+   */
+  constructor(section, view, load) {
+    Object.assign(this, { section, view, load, path: [], offset: 0, total: null, control: null });
+    this.pager = section.appendChild(fromTemplate("pager"));
+    this.pager.addEventListener("click", ({ target }) => {
+      if (target.dataset.to === "same") this.refresh();
+      else if (target.dataset.to && target.ariaDisabled !== "true") this.go(this.path, this.offsets[target.dataset.to]);
+    });
+  }
+
+  go(path, offset) {
+    location.hash = addressOf(this.view, path, offset);
+  }
+
+  get offsets() {
+    const last = Math.max(Math.ceil(this.total / PAGE) - 1, 0) * PAGE, next = this.offset + PAGE;
+    const previous = Math.min(Math.max(this.offset - PAGE, 0), last);
+    return { first: 0, previous, next: next < this.total ? next : this.offset, last };
+  }
+
+  /** Show what the parameters of the address name. `title` begins the path. */
+  show(query, title) {
+    const content = this.section.querySelector(".content");
+    // The link that has the keyboard's focus is about to go.
+    if (document.activeElement.matches("a") && this.section.contains(document.activeElement)) content.focus();
+    this.path = query.getAll("path");
+    this.offset = /^\d{1,15}$/.test(query.get("offset")) ? Number(query.get("offset")) : 0;
+    this.section.querySelector(".trail").replaceChildren(...[title, ...this.path].map((step, at) => {
+      const properties = { href: addressOf(this.view, this.path.slice(0, at)) };
+      return make("a", { ...properties, ariaCurrent: at === this.path.length ? "page" : null }, step || '""');
+    }));
+    this.refresh().then(() => content.scrollTo(0, 0));
+  }
+
+  async refresh() {
+    this.control?.abort();
+    const { signal } = (this.control = new AbortController()), content = this.section.querySelector(".content");
+    content.ariaBusy = "true";
+    const page = await this.load(this.path, this.offset, signal).catch((error) => {
+      const text = error.problem ? error.problem.message : "The server hasn't answered.";
+      return { content: make("p", { className: "empty" }, text), total: null, hasFailed: true };
+    });
+    if (signal.aborted) return;
+    content.ariaBusy = null;
+    content.dataset.state = page.hasFailed ? "warning" : "";
+    const nothing = page.total ? "There are no items on this page." : "Empty.";
+    content.replaceChildren(page.shown === 0 ? make("p", { className: "empty" }, nothing) : page.content);
+    this.showPager(page);
+  }
+
+  showPager({ shown, total, note, hasFailed }) {
+    this.total = total;
+    const range = shown ? `${number(this.offset + 1)}–${number(this.offset + shown)} of ${number(total)}` : "";
+    this.pager.querySelector(".range").textContent = hasFailed ? "Not loaded" : [range, note].filter(Boolean).join(" · ");
+    this.pager.querySelector("nav").hidden = total === null || (total <= PAGE && !this.offset);
+    for (const button of this.pager.querySelectorAll("nav button")) {
+      button.ariaDisabled = this.offsets[button.dataset.to] === this.offset ? "true" : null;
+    }
+  }
+}

@@ -1,0 +1,235 @@
+// The form of one method. It sends what was typed as texts, and gets the result as a text of JSON.
+// So only the server converts values, and JavaScript rounds no integer.
+
+import { ask, element, fromTemplate, make, write } from "./common.js";
+import { showJson } from "./json.js";
+
+const PARAMETER = /^:param (\w+): *(.*(?:\n +.*)*)\n?/gm;
+const FORMATS = { date: "2030-01-31", time: "17:30:00Z", "date-time": "2030-01-31T17:30:00Z" };
+
+/** Only one query is watched at a time, since a browser has only six connections to a server. */
+let watching = null;
+let fieldCount = 0;
+
+const shownDocs = new WeakMap();
+
+/** Show a docstring. Its lines are joined, except in lists and in indented blocks. */
+export function showDoc(target, doc) {
+  if (shownDocs.get(target) === doc) return;
+  shownDocs.set(target, doc);
+  const blocks = doc.split(/\n\n+|\n(?=:)/).filter((block) => block.trim());
+  target.replaceChildren(...blocks.map((block) => {
+    const text = block.replace(/^:raises (\S+): *(\S?)/, (_, name, next) => `Raises \`${name}\`${next && ": "}${next}`);
+    const keepsLines = !block.startsWith(":") && /^(\s|[-*] |>>> )/m.test(block);
+    return element("p", text, { className: keepsLines ? "lines" : "" });
+  }));
+}
+
+/** Return the form of a method from /v1/methods. `definitions` has the schemas that its parameters refer to. */
+export function formOf(method, definitions) {
+  const form = fromTemplate("form"), part = (name) => form.querySelector(`.${name}`);
+  const notes = new Map([...method.doc.matchAll(PARAMETER)].map(([, name, text]) => [name, text]));
+  const fields = method.parameters.map((each) => new Field(each, definitions, notes.get(each.name)));
+  const call = new Call(method, fields, part("outcome")), isCommand = method.kind === "command";
+  form.ariaLabel = method.name;
+  showDoc(part("doc"), method.doc.replace(PARAMETER, ""));
+  part("fields").append(...fields.map((field) => field.element));
+  part("primary").textContent = `Run ${method.kind}`;
+  part("effect").append("Returns ", make("code", {}, method.result_type), ". ");
+  part("effect").append(isCommand ? "It changes the real state, on all servers." : "It changes nothing.");
+  part("watch").hidden = isCommand;
+  part("watch").addEventListener("click", () => call.toggleWatch(part("watch")));
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    call.run(part("primary"));
+  });
+  return form;
+}
+
+// -- one argument
+
+/** Return the schemas of which a value must match one. */
+const choicesOf = (schema, definitions) =>
+  (schema.anyOf ?? [schema]).map((each) => (each.$ref ? definitions[each.$ref.split("/").pop()] : each));
+
+const isExact = (value) => !Number.isInteger(value) || Number.isSafeInteger(value);
+
+class Field {
+  constructor(parameter, definitions, note) {
+    const { name, type, schema, default_json: preset } = parameter, choices = choicesOf(schema, definitions);
+    const row = (this.element = fromTemplate("field")), id = `field-${++fieldCount}`;
+    [this.name, this.isOptional] = [name, preset !== null];
+    [this.wrong, this.asJson] = [row.querySelector(".wrong"), row.querySelector("input")];
+    this.control = Object.assign(controlOf(parameter, choices, definitions), { id, required: !this.isOptional });
+    this.takesText = this.control.matches("input") && choices.some((each) => each.type === "string" && !each.pattern);
+    this.wrong.id = `${id}-wrong`;
+    row.dataset.name = name;
+    row.querySelector(".control").prepend(this.control);
+    row.querySelector(".name").htmlFor = id;
+    row.querySelector("strong").textContent = name;
+    row.querySelector(".type").textContent = type;
+    this.asJson.ariaLabel = `${name} is written as JSON`;
+    this.asJson.parentElement.hidden = !this.takesText;
+    this.asJson.parentElement.title = 'Write the value as JSON, such as null, "" or "two\\nlines"';
+    const hint = Object.assign(row.querySelector(".hint"), { id: `${id}-hint` });
+    write(hint, [note ?? "", ...hintsOf(schema, choices, definitions)].join(" ").trim());
+    this.control.setAttribute("aria-describedby", `${this.wrong.id} ${hint.id}`);
+    this.control.addEventListener("input", () => this.refuse(""));
+  }
+
+  /** Return the field of the request that takes this argument, or null if the argument is left out. */
+  get place() {
+    const isEmpty = this.control.value === "";
+    if (isEmpty && (this.isOptional || !this.takesText)) return null;
+    return this.asJson.checked || this.control.matches("select") ? "json_texts" : "texts";
+  }
+
+  refuse(message) {
+    this.wrong.textContent = message;
+    this.control.ariaInvalid = message ? "true" : null;
+  }
+}
+
+function controlOf({ schema, default_json: preset }, choices, definitions) {
+  const listed = choices.map((each) => each.enum ?? { boolean: [true, false], null: [null] }[each.type]);
+  const placeholder = preset === null ? "" : `default: ${preset}`;
+  if (listed.every((values) => values?.every(isExact))) {
+    const options = listed.flat().map((value) => new Option(String(value), JSON.stringify(value)));
+    return make("select", {}, new Option(placeholder || "choose", ""), ...options);
+  }
+  const plain = { placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: false };
+  if (!choices.some((each) => each.type === "object" || each.type === "array")) return make("input", plain);
+  const example = JSON.stringify(exampleOf(schema, definitions), null, 2), flat = example.replace(/\n\s*/g, " ");
+  const value = preset !== null ? "" : flat.length < 50 ? flat.replace(/(?<=[[{]) | (?=[\]}])/g, "") : example;
+  return make("textarea", { ...plain, value, rows: Math.min(Math.max(value.split("\n").length, 2), 12) });
+}
+
+/** Return a value of the right shape for the user to fill in. It has only the required fields. */
+function exampleOf(schema, definitions, depth = 0) {
+  const choices = choicesOf(schema, definitions), one = choices.find((each) => each.type !== "null") ?? choices[0];
+  const inner = (each) => exampleOf(each, definitions, depth + 1), isDeep = depth > 2;
+  if (depth > 8 || (isDeep && choices.some((each) => each.type === "null"))) return null;
+  if (one.enum) return one.enum.find(isExact) ?? null;
+  if (one.type === "array") {
+    return one.prefixItems?.slice(0, one.minItems).map(inner) ?? (one.items && !isDeep ? [inner(one.items)] : []);
+  }
+  if (one.properties) return Object.fromEntries((one.required ?? []).map((name) => [name, inner(one.properties[name])]));
+  return { object: {}, string: FORMATS[one.format] ?? "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
+}
+
+function* hintsOf(schema, choices, definitions) {
+  if (schema.anyOf && schema.description) yield schema.description;
+  for (const each of choices) {
+    if (each.description) yield each.description.split("\n\n")[0];
+    if (each.contentEncoding) yield "In Base64.";
+    if (FORMATS[each.format]) yield `Such as \`${FORMATS[each.format]}\`.`;
+  }
+  if (choices.some((each) => each.type === "object" || each.type === "array")) yield "As JSON.";
+  for (const name of recordsIn(schema, definitions)) {
+    const { properties, required = [] } = definitions[name];
+    const names = Object.keys(properties ?? {}).map((key) => `\`${key}\`${required.includes(key) ? "" : " (optional)"}`);
+    if (names.length) yield `${name.replace(/-Input$/, "")} has ${names.join(", ")}.`;
+  }
+}
+
+function recordsIn(schema, definitions, found = new Set()) {
+  for (const [, name] of JSON.stringify(schema).matchAll(/"\$ref":"#\/\$defs\/([\w-]+)"/g)) {
+    if (!found.has(name) && definitions[name]) recordsIn(definitions[name], definitions, found.add(name));
+  }
+  return found;
+}
+
+// -- calls and their outcomes
+
+class Call {
+  constructor(method, fields, outcome) {
+    Object.assign(this, { method, fields, outcome });
+  }
+
+  /** Return the request for what the form has now. */
+  begin() {
+    const request = { method: this.method.name, texts: Object.create(null), json_texts: Object.create(null) };
+    for (const field of this.fields) {
+      field.refuse("");
+      if (field.place) request[field.place][field.name] = field.control.value;
+    }
+    if (watching?.call === this) watching.stop();
+    this.show("", "Waiting for the answer");
+    return request;
+  }
+
+  async run(button) {
+    // A double click must not run a command twice. `disabled` would take the keyboard's focus away.
+    if (button.ariaDisabled === "true") return;
+    button.ariaDisabled = "true";
+    const request = this.begin(), began = performance.now(), rest = pause(this.method.kind === "command" ? 400 : 0);
+    try {
+      const answer = await ask("/v1/call", request);
+      this.showResult(`Result at ${now()}, after ${Math.ceil(performance.now() - began)} ms`, answer.result_json);
+    } catch (error) {
+      this.showError(error);
+    }
+    await rest;
+    button.ariaDisabled = null;
+  }
+
+  async toggleWatch(button) {
+    const wasMine = watching?.call === this;
+    watching?.stop();
+    if (wasMine) return;
+    const request = this.begin(), control = new AbortController(), { signal } = control;
+    const stop = () => {
+      [watching, button.textContent] = [null, "Watch"];
+      control.abort();
+      const title = this.outcome.querySelector(".verdict");
+      title.textContent = title.textContent.replace(/^Watching\. |^Waiting.*/, "No longer watched. ");
+    };
+    [watching, button.textContent] = [{ call: this, stop }, "Stop watching"];
+    try {
+      // A new version of the class replaces the form.
+      for (let seen = ""; button.isConnected; ) {
+        const answer = await ask("/v1/watch", { ...request, seen }, signal);
+        if (answer.result_json !== null) this.showResult(`Watching. Result at ${now()}`, answer.result_json);
+        seen = answer.digest;
+        await pause(Math.max(answer.pause_ms, 200));
+      }
+    } catch (error) {
+      if (!signal.aborted) this.showError(error);
+    }
+    if (!signal.aborted) stop();
+  }
+
+  show(state, title, ...details) {
+    this.outcome.dataset.state = state;
+    this.outcome.replaceChildren(make("p", { className: "verdict" }, title), ...details);
+  }
+
+  showResult(title, json) {
+    this.show("", title, showJson(json, "`raftctl call` prints all of it."));
+  }
+
+  showError(error) {
+    const { problem } = error, isCommand = this.method.kind === "command";
+    const text = (content, className = "") => make("p", { className }, content);
+    const field = problem?.code === "bad_argument" && this.fields.find((each) => each.name === problem.argument);
+    if (field) {
+      field.refuse(field.place ? problem.message : "This argument is required.");
+      field.control.focus();
+      this.show("", `Not run: ${field.name} is wrong`);
+    } else if (problem?.code === "raised") {
+      const notes = [...problem.notes, ...(isCommand ? [problem.advice] : [])].map((note) => text(note, "quiet"));
+      this.show("down", `Raised ${problem.exception} at ${now()}`, text(problem.text, "lines"), ...notes);
+    } else if (!problem && isCommand) {
+      const advice = "The server hasn't answered. The command may have run, so look at the state before you repeat it.";
+      this.show("warning", "Outcome unknown", text(advice));
+    } else if (!problem) {
+      this.show("warning", "No answer", text("The server hasn't answered."));
+    } else {
+      const title = problem.code === "outcome_unknown" ? "Outcome unknown" : "No result";
+      this.show("warning", title, text(problem.message, "lines"), text(problem.advice, "quiet"));
+    }
+  }
+}
+
+const now = () => new Date().toLocaleTimeString("en-GB");
+const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));

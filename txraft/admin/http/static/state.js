@@ -1,0 +1,47 @@
+// The browser for a machine's state. The server writes each value as a text, so no number is rounded here.
+
+import { Browser, PAGE, addressOf, tableOf } from "./browser.js";
+import { ask, byId, count, make, number } from "./common.js";
+import { MAX_SHOWN, showJson } from "./json.js";
+
+const jump = byId("state-view").querySelector(".jump");
+const browser = new Browser(byId("state-view"), "state", load);
+
+export const showState = (query, about) => browser.show(query, about.name);
+
+const isCut = (item) => item.preview.endsWith("...");
+
+async function load(path, offset, signal) {
+  const page = await ask("/v1/state/page", { path, offset, count: PAGE }, signal);
+  jump.hidden = !(page.size > PAGE);
+  if (page.size === null) {
+    const json = isCut(page) ? await beginningOf(path, signal) : page.preview;
+    return { content: showJson(json, "`raftctl show` prints all of it."), total: null, note: page.type };
+  }
+  const rows = page.items.map((item) => [
+    make(item.size || isCut(item) ? "a" : "span", { href: addressOf("state", [...path, item.key]) }, item.key || '""'),
+    item.size === null ? item.type : `${item.type} · ${count(item.size, "item")}`,
+    make("code", {}, item.preview),
+  ]);
+  const content = tableOf(["Key", "Type", "Value"], rows, "items");
+  return { content, shown: rows.length, total: page.size, note: `as of entry ${number(page.index)}` };
+}
+
+/** Return a little more than can be shown of a value's JSON. The value may be huge. */
+async function beginningOf(path, signal) {
+  const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ path }) };
+  const response = await fetch(`${location.origin}/v1/state`, { ...options, signal });
+  if (!response.ok) throw Object.assign(new Error(), { problem: (await response.json()).error });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let text = "";
+  for (let piece; text.length <= MAX_SHOWN && !(piece = await reader.read()).done; ) text += piece.value;
+  reader.cancel();
+  return text;
+}
+
+jump.addEventListener("submit", (event) => {
+  event.preventDefault();
+  browser.go([...browser.path, byId("key").value]);
+  byId("state-view").querySelector(".content").focus();
+  jump.reset();
+});
