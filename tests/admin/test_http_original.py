@@ -245,7 +245,7 @@ def test_errors_are_never_html(text):
     assert post(admin, "/add_server", server=text).startswith("INVALID_SERVER")
 
 
-@pytest.mark.parametrize("path", ["/", "/stat"])
+@pytest.mark.parametrize("path", ["/", "/application", "/stat"])
 def test_a_page_needs_only_files_of_its_own_server_and_has_no_inline_code(path):
     _, admin = started(size=1)
     answer = admin.ask("GET", path)

@@ -1,7 +1,7 @@
 """
 The web pages for operators: the dashboard at `/`, the application at `/application`, and the log at `/stat`.
 
-Their files are in `static/`. The first two have no data: their scripts use the API under `/v1`, which checks the rights.
+Their files are in `static/`. The first two have no data: their scripts use the API, which checks the rights.
 The log's page is made here, and works without scripts.
 `twisted.web.template` escapes every value.
 """

@@ -5,7 +5,7 @@ import { ask, element, fromTemplate, make, write } from "./common.js";
 import { showJson } from "./json.js";
 
 const PARAMETER = /^:param (\w+): *(.*(?:\n +.*)*)\n?/gm;
-const FORMATS = { date: "2030-01-31", time: "17:30:00Z", "date-time": "2030-01-31T17:30:00Z" };
+const EXAMPLES = { date: "`2030-01-31`", time: "`17:30`", datetime: "`2030-01-31T17:30Z`", timedelta: "`90` or `5m`" };
 
 /** Only one query is watched at a time, since a browser has only six connections to a server. */
 let watching = null;
@@ -58,9 +58,9 @@ class Field {
   constructor(parameter, definitions, note) {
     const { name, type, schema, default_json: preset } = parameter, choices = choicesOf(schema, definitions);
     const row = (this.element = fromTemplate("field")), id = `field-${++fieldCount}`;
-    [this.name, this.isOptional] = [name, preset !== null];
+    this.name = name;
     [this.wrong, this.asJson] = [row.querySelector(".wrong"), row.querySelector("input")];
-    this.control = Object.assign(controlOf(parameter, choices, definitions), { id, required: !this.isOptional });
+    this.control = Object.assign(controlOf(parameter, choices, definitions), { id, required: preset === null });
     this.takesText = this.control.matches("input") && choices.some((each) => each.type === "string" && !each.pattern);
     this.wrong.id = `${id}-wrong`;
     row.dataset.name = name;
@@ -72,15 +72,14 @@ class Field {
     this.asJson.parentElement.hidden = !this.takesText;
     this.asJson.parentElement.title = 'Write the value as JSON, such as null, "" or "two\\nlines"';
     const hint = Object.assign(row.querySelector(".hint"), { id: `${id}-hint` });
-    write(hint, [note ?? "", ...hintsOf(schema, choices, definitions)].join(" ").trim());
+    write(hint, [note ?? "", ...hintsOf(parameter, choices, definitions)].join(" ").trim());
     this.control.setAttribute("aria-describedby", `${this.wrong.id} ${hint.id}`);
     this.control.addEventListener("input", () => this.refuse(""));
   }
 
   /** Return the field of the request that takes this argument, or null if the argument is left out. */
   get place() {
-    const isEmpty = this.control.value === "";
-    if (isEmpty && (this.isOptional || !this.takesText)) return null;
+    if (this.control.value === "") return null;
     return this.asJson.checked || this.control.matches("select") ? "json_texts" : "texts";
   }
 
@@ -105,25 +104,27 @@ function controlOf({ schema, default_json: preset }, choices, definitions) {
 }
 
 /** Return a value of the right shape for the user to fill in. It has only the required fields. */
-function exampleOf(schema, definitions, depth = 0) {
+function exampleOf(schema, definitions, outer = []) {
   const choices = choicesOf(schema, definitions), one = choices.find((each) => each.type !== "null") ?? choices[0];
-  const inner = (each) => exampleOf(each, definitions, depth + 1), isDeep = depth > 2;
-  if (depth > 8 || (isDeep && choices.some((each) => each.type === "null"))) return null;
+  const inner = (each) => exampleOf(each, definitions, [...outer, one]);
+  // A class may contain itself.
+  if (outer.includes(one) || outer.length > 6) return null;
   if (one.enum) return one.enum.find(isExact) ?? null;
   if (one.type === "array") {
-    return one.prefixItems?.slice(0, one.minItems).map(inner) ?? (one.items && !isDeep ? [inner(one.items)] : []);
+    const item = one.items?.$ref && inner(one.items);
+    return one.prefixItems?.slice(0, one.minItems).map(inner) ?? (item ? [item] : []);
   }
   if (one.properties) return Object.fromEntries((one.required ?? []).map((name) => [name, inner(one.properties[name])]));
-  return { object: {}, string: FORMATS[one.format] ?? "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
+  return { object: {}, string: "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
 }
 
-function* hintsOf(schema, choices, definitions) {
+function* hintsOf({ type, schema }, choices, definitions) {
   if (schema.anyOf && schema.description) yield schema.description;
   for (const each of choices) {
     if (each.description) yield each.description.split("\n\n")[0];
     if (each.contentEncoding) yield "In Base64.";
-    if (FORMATS[each.format]) yield `Such as \`${FORMATS[each.format]}\`.`;
   }
+  for (const name of type.split(" | ")) if (Object.hasOwn(EXAMPLES, name)) yield `Such as ${EXAMPLES[name]}.`;
   if (choices.some((each) => each.type === "object" || each.type === "array")) yield "As JSON.";
   for (const name of recordsIn(schema, definitions)) {
     const { properties, required = [] } = definitions[name];
@@ -213,9 +214,10 @@ class Call {
     const text = (content, className = "") => make("p", { className }, content);
     const field = problem?.code === "bad_argument" && this.fields.find((each) => each.name === problem.argument);
     if (field) {
-      field.refuse(field.place ? problem.message : "This argument is required.");
+      const advice = field.takesText ? ' For an empty text, choose JSON and write "".' : "";
+      field.refuse(field.place ? problem.message : `This argument is required.${advice}`);
       field.control.focus();
-      this.show("", `Not run: ${field.name} is wrong`);
+      this.show("", `Not run: ${field.name} is ${field.place ? "wrong" : "missing"}.`);
     } else if (problem?.code === "raised") {
       const notes = [...problem.notes, ...(isCommand ? [problem.advice] : [])].map((note) => text(note, "quiet"));
       this.show("down", `Raised ${problem.exception} at ${now()}`, text(problem.text, "lines"), ...notes);

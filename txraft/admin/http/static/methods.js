@@ -45,8 +45,10 @@ function rowOf({ name, kind }, method, about) {
 }
 
 function showCounts(item, { calls, errors, seconds }) {
-  write(item.querySelector(".calls"), number(calls));
-  write(item.querySelector(".errors"), number(errors));
+  for (const [unit, value] of [["call", calls], ["error", errors]]) {
+    write(item.querySelector(`.${unit}s`), number(value));
+    write(item.querySelector(`.${unit}s + .unit`), value === 1 ? unit : `${unit}s`);
+  }
   write(item.querySelector(".time"), calls ? shortTime(seconds / calls) : "–");
   item.querySelector(".errors").classList.toggle("some", errors > 0);
 }

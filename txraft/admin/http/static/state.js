@@ -4,6 +4,9 @@ import { Browser, PAGE, addressOf, tableOf } from "./browser.js";
 import { ask, byId, count, make, number } from "./common.js";
 import { MAX_SHOWN, showJson } from "./json.js";
 
+/** A longer preview may not fit into its row, so its key is a link. */
+const SHORT = 40;
+
 const jump = byId("state-view").querySelector(".jump");
 const browser = new Browser(byId("state-view"), "state", load);
 
@@ -19,7 +22,7 @@ async function load(path, offset, signal) {
     return { content: showJson(json, "`raftctl show` prints all of it."), total: null, note: page.type };
   }
   const rows = page.items.map((item) => [
-    make(item.size || isCut(item) ? "a" : "span", { href: addressOf("state", [...path, item.key]) }, item.key || '""'),
+    make(item.size || item.preview.length > SHORT ? "a" : "span", { href: addressOf("state", [...path, item.key]) }, item.key || '""'),
     item.size === null ? item.type : `${item.type} · ${count(item.size, "item")}`,
     make("code", {}, item.preview),
   ]);

@@ -1,0 +1,203 @@
+"""
+The page "Application" in a real Chromium.
+
+Each test has steps, because a browser and a server take long to start.
+"""
+
+from __future__ import annotations
+
+import pytest
+from selenium.webdriver import ActionChains, Keys
+
+from tests.support.observed import CALM, chromium, get, make_servers, start_healthy
+from tests.support.processes import ask, wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.process]
+
+TEXT = "<img/src=x>`a`&b=#,"
+LARGE = 2**70 + 1
+
+SHOP = f'''
+import enum
+from dataclasses import dataclass
+from txraft import Machine, command, query
+
+class Speed(enum.Enum):
+    NORMAL = "normal"
+    EXPRESS = "express"
+
+@dataclass
+class Item:
+    article: str
+    count: int = 1
+
+class Shop(Machine):
+    """A shop <img src=x>."""
+
+    balances: dict[str, int]
+    motto: str = "long " * 100 + "end"
+
+    @command
+    def deposit(self, account: str, amount: int = {LARGE}) -> int:
+        """
+        Add money.
+
+        :param amount: In cents.
+        """
+        self.balances[account] = self.balances.get(account, 0) + amount
+        return self.balances[account]
+
+    @command
+    def fill(self, count: int) -> None:
+        self.balances |= {{f"c{{number}}": number for number in range(count)}}
+
+    @query
+    def balance(self, account: str) -> int:
+        return self.balances[account]
+
+    @query
+    def echo(self, items: list[Item], speed: Speed, note: str | None = "none") -> tuple[list[Item], Speed, str | None]:
+        return items, speed, note
+'''
+
+
+def start(directory, stack, source, *lines):
+    (directory / "shop.py").write_text(source)
+    [server] = make_servers(directory, *CALM, "state_machine=shop:Shop", *lines, count=1, port_key="client_port")
+    server.paths = (directory,)
+    start_healthy([server], stack)
+    return server
+
+
+def row(method):
+    return f'.method[data-key="{method}"]'
+
+
+def control(method, name):
+    return f'{row(method)} [data-name="{name}"] .control > :first-child'
+
+
+def run(browser, method, **texts):
+    """Fill in a form and send it, with the keyboard."""
+    browser.shows(f"{row(method)} summary", method)
+    if not browser.text(f"{row(method)} form"):
+        browser.find(f"{row(method)} summary").send_keys(Keys.ENTER)
+    for name, text in texts.items():
+        field = browser.find(control(method, name))
+        field.send_keys(*(() if field.tag_name == "select" else (Keys.CONTROL, "a", Keys.NULL, Keys.DELETE)), text)
+    button = browser.find(f"{row(method)} .primary")
+    wait_until(lambda: not button.get_attribute("aria-disabled"), "the last call has ended")
+    button.send_keys(Keys.ENTER)
+
+
+def assert_is_sound(browser):
+    """No user's text has become an element, each control has a label, and all fits on a phone."""
+    unlabelled = "[...document.querySelectorAll('input, select, textarea')].filter(each => !each.labels.length).length"
+    assert browser.execute_script(f"return [document.querySelectorAll('main img').length, {unlabelled}]") == [0, 0]
+    browser.emulate(360, "dark")
+    assert browser.execute_script("return document.documentElement.scrollWidth") == 360
+    browser.emulate(1200)
+    assert browser.errors() == []
+
+
+def test_an_operator_calls_methods_and_browses_the_state(tmp_path, stack):
+    browser = stack.enter_context(chromium(tmp_path / "profile"))
+    browser.open(start(tmp_path, stack, SHOP), "/application")
+    browser.shows("#about", "A shop <img src=x>.")
+    for step in (keeps_texts_and_numbers, shows_errors_in_their_place, browses_the_state):
+        step(browser)
+        assert_is_sound(browser)
+
+
+def keeps_texts_and_numbers(browser):
+    run(browser, "deposit", account=TEXT)
+    browser.shows(f"{row('deposit')} .json", str(LARGE))
+    assert browser.find(control("deposit", "amount")).get_attribute("placeholder") == f"default: {LARGE}"
+    assert browser.text(f"{row('deposit')} [data-name=amount] .hint") == "In cents."
+    run(browser, "echo", items=f'[{{"article": "{TEXT}", "count": {LARGE}}}]', speed="express")
+    shown = (
+        f'[\n  [\n    {{\n      "article": "{TEXT}",\n      "count": {LARGE}\n    }}\n  ],\n  "express",\n  "none"\n]'
+    )
+    browser.shows(f"{row('echo')} .json", shown)
+    browser.find(f"{row('echo')} [data-name=note] .as-json input").send_keys(Keys.SPACE)
+    run(browser, "echo", items="[]", note="null")
+    browser.shows(f"{row('echo')} .json", '[[], "express", null]')
+
+
+def shows_errors_in_their_place(browser):
+    run(browser, "deposit", amount="ten")
+    browser.shows(f"{row('deposit')} [data-name=amount] .wrong", 'expected an integer, got "ten"')
+    assert browser.switch_to.active_element.get_attribute("aria-invalid") == "true"
+    run(browser, "balance")
+    browser.shows(f"{row('balance')} .wrong", "This argument is required")
+    run(browser, "balance", account=f"no {TEXT}")
+    browser.shows(f"{row('balance')} .outcome", f"'no {TEXT}'")
+    browser.shows(f"{row('balance')} .errors", "1")
+    assert browser.text(f"{row('deposit')} .calls") == "1"
+
+
+def browses_the_state(browser):
+    run(browser, "fill", count="120")
+    browser.shows(f"{row('fill')} .json", "null")
+    browser.find("#views [href='#state']").send_keys(Keys.ENTER)
+    browser.shows("#state-view", "dict · 121 items")
+    browser.find("#state-view td a").send_keys(Keys.ENTER)
+    browser.shows("#state-view", f"{TEXT}\n\tint\t\n{LARGE}")
+    for button, page, key in (("next", "51\u2013100 of 121", "c49"), ("last", "101\u2013121 of 121", "c99")):
+        browser.find(f"#state-view [data-to={button}]").send_keys(Keys.ENTER)
+        browser.shows("#state-view .range", page)
+        assert browser.text("#state-view tr:first-child td:first-child").strip() == key
+    browser.find("#key").send_keys(TEXT, Keys.ENTER)
+    browser.shows("#state-view .json", str(LARGE))
+    browser.back()
+    browser.shows("#state-view .range", "101\u2013121")
+    browser.execute_script("location.hash = 'state?path=motto'")
+    browser.shows("#state-view .json", 'long end"')
+    browser.execute_script("location.hash = 'state?path=moto'")
+    browser.shows("#state-view .content", "did you mean motto?")
+
+
+@pytest.mark.soak
+def test_the_page_follows_a_watch_a_lost_server_and_a_token_for_monitoring(tmp_path, stack):
+    browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, SHOP)
+    browser.open(server, "/application")
+    run(browser, "deposit", account="ann", amount="5")
+    browser.shows(f"{row('deposit')} .json", "5")
+    run(browser, "balance", account="ann")
+    browser.shows(f"{row('balance')} .json", "5")
+    browser.find(f"{row('balance')} .watch").click()
+    browser.shows(f"{row('balance')} .outcome", "Watching")
+    button = browser.find(f"{row('deposit')} .primary")
+    wait_until(lambda: not button.get_attribute("aria-disabled"), "the last call has ended")
+    ActionChains(browser).double_click(button).perform()
+    browser.shows(f"{row('balance')} .json", "10")
+
+    server.kill()
+    browser.shows("#notice", "out of date")
+    browser.shows(f"{row('balance')} .outcome", "No answer")
+    run(browser, "deposit")
+    browser.shows(f"{row('deposit')} .outcome", "The command may have run")
+
+    for name in ("admin", "monitor"):
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_text(name * 8)
+        server.configure(f"{name}_token_file={tmp_path / name}")
+    server.start(stack)
+    wait_until(lambda: get(server.metrics_port, "/readyz")[0] == 200, "the server is ready")
+    browser.get(f"http://any:{'monitor' * 8}@127.0.0.1:{server.http_port}/application#state")
+    browser.shows("#notice", "names and counts only")
+    assert browser.text(f"{row('deposit')} .calls") == "2", "replayed; the double click has run it once"
+    assert browser.text("#views, #doc, #state-view, summary.line") == ""
+    assert_is_sound(browser)
+
+
+@pytest.mark.soak
+def test_the_key_value_store_gets_its_figures_and_its_address(tmp_path, stack):
+    browser = stack.enter_context(chromium(tmp_path / "profile"))
+    [server] = start_healthy(make_servers(tmp_path, *CALM, count=1), stack)
+    assert ask(server.client_port, "set key value").startswith("OK")
+    browser.open(server, "/application")
+    browser.shows("#doc", f"redis-cli -h 127.0.0.1 -p {server.client_port}")
+    browser.shows("#figures", "keys\n1")
+    assert browser.text("#views, #methods-view, #notice") == ""
+    assert_is_sound(browser)
