@@ -21,6 +21,7 @@ from txraft.config.values import (
     LOOPBACK_ADDRESS,
     MILLISECONDS,
     NAME,
+    NAME_LIST,
     PATH,
     PORT,
     PORT_OR_OFF,
@@ -76,8 +77,8 @@ class Config:
     rpc_bind_ip: str = key(
         IP_ADDRESS,
         None,
-        "IP address on which rpc_port and client_port listen, if it differs from the address of `interface`. Set it if "
-        "the other servers reach this machine through NAT.",
+        "IP address on which rpc_port, client_port and api_port listen, if it differs from that of `interface`. Set it "
+        "if the other servers reach this machine through NAT.",
     )
     server_id: str = key(
         ADDRESS,
@@ -276,9 +277,9 @@ class Config:
     http_host_names: tuple[str, ...] | None = key(
         HOST_LIST,
         None,
-        "More host names under which the admin port is reached, such as that of a load balancer. It always answers to "
-        "IP addresses, localhost and this server's own names. It refuses all others, so that a web page can't reach "
-        "it through your browser.",
+        "More host names under which the admin port and api_port are reached, such as that of a load balancer. They "
+        "always answer to IP addresses, localhost and this server's own names. They refuse all others, so that a web "
+        "page can't reach them through your browser.",
     )
     admin_token_file: str | None = key(
         PATH,
@@ -390,6 +391,37 @@ class Config:
         None,
         "Overrides the refusal of changed code, for the code with this fingerprint only. The refusal shows the value. "
         "If no server can confirm this server's state, it is kept, and acknowledged results can change.",
+    )
+    api_port: int | None = key(
+        PORT_OR_OFF,
+        "off",
+        "Port on which a typed state machine can be called over HTTP, with JSON. It has the same address, TLS and "
+        "users as client_port.",
+        section="HTTP API",
+    )
+    api_parts: tuple[str, ...] | None = key(
+        NAME_LIST,
+        None,
+        "The parts whose methods api_port serves, such as mails, or single methods, such as mails.put. By default, it "
+        "serves only the class's own methods.",
+    )
+    idempotency_age: int = key(
+        milliseconds(365 * 86_400_000, 1000),
+        "24h",
+        "For how long a call with the same Idempotency-Key gets the first answer, at least. After that, it may run "
+        "again. The value of the server that takes the first call counts.",
+    )
+    max_idempotency_keys: int = key(
+        whole(1, 10**8),
+        "1000000",
+        "How many idempotency keys each user may have. At this limit, a call with a new key is refused until old ones "
+        "expire.",
+    )
+    max_idempotency_bytes: int = key(
+        size(1024),
+        "256 MiB",
+        "How much memory the idempotency keys of each user may take on every server: 200 bytes for each, and its "
+        "answer. At this limit, a call with a new key is refused, too.",
     )
     max_command_bytes: int = key(
         size(1),

@@ -192,6 +192,7 @@ _RULES = (
         lambda config: config.manhole_ssh_port is None or config.manhole_authorized_keys is not None,
         "{0} needs manhole_authorized_keys, or nobody can log in",
     ),
+    Rule(("api_port", "client_port"), lambda config: config.api_port != config.client_port, _SAME_PORT),
     *(
         Rule((one[0], other[0]), functools.partial(_can_both_listen, one, other), _SAME_PORT)
         for one, other in itertools.combinations(_PORTS, 2)
@@ -343,6 +344,9 @@ class _Reading:
         options, prefix = {}, f"{machine}_"
         for name, setting in list(self.found.items()):
             if name in KEYS:
+                if prefix == "api_" and name.startswith(prefix) and setting.value is not None:
+                    # A plugin of this name had such keys before txraft did.
+                    options[name] = setting.value
                 continue
             if not name.startswith(plain_name(prefix)):
                 self._refuse_unknown(name, machine, machine_name)

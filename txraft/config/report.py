@@ -29,6 +29,7 @@ def ports(config: Config, clients: tuple[str, int] | None) -> str:
     """Return one line that says where the server listens. `clients` is None if the state machine doesn't say."""
     places = {
         "clients": clients or (None, None),
+        "calls over HTTP": (config.rpc_bind_ip, config.api_port),
         "other servers": (config.rpc_bind_ip, config.rpc_port),
         "the dashboard and raftctl": (config.http_bind_ip, config.http_server_port),
         "probes and metrics": (config.metrics_bind_ip, config.metrics_port),

@@ -345,6 +345,13 @@ def _parse_hosts(text: str) -> tuple[str, ...]:
         raise ValueError(f"is not a list of host names: {error}") from None
 
 
+def _parse_names(text: str) -> tuple[str, ...]:
+    names = tuple(re.split(r"[\s,]+", _parse_text(text).strip(", ")))
+    if not all(step.isidentifier() for name in names for step in name.split(".")):
+        raise ValueError("is not a list of names; write for example mails, locks.acquire")
+    return names
+
+
 def _parse_ip(text: str) -> str:
     try:
         return str(ipaddress.ip_address(text))
@@ -410,4 +417,5 @@ INTERFACE = Kind("A network interface, an IP address or a host name", _parse_int
 PUBLIC_ADDRESS = Kind("host:port", _parse_public_address)
 LOOPBACK_ADDRESS = Kind("127.0.0.1 or ::1", _parse_loopback)
 HOST_LIST = Kind("Host names with commas between them", _parse_hosts, is_list=True)
+NAME_LIST = Kind("Names with commas between them", _parse_names, is_list=True)
 ADDRESS_LIST = Kind("Addresses with commas between them", _parse_list, is_list=True)

@@ -53,8 +53,9 @@ class TypedPlugin(Plugin):
         self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 
     def build(self, options: dict[str, str]) -> IStateMachine:
-        if options:
-            raise ConfigError(f"{min(options)} is unknown: the state machine {self.name} has no settings")
+        # A class named `Api` gets these keys of txraft, too.
+        if unknown := options.keys() - {"api_port", "api_parts"}:
+            raise ConfigError(f"{min(unknown)} is unknown: the state machine {self.name} has no settings")
         return TypedStateMachine(self.machine)
 
     def doubts(self) -> list[str]:

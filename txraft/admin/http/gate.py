@@ -1,12 +1,7 @@
 """
 Access to the admin HTTP: certificates and tokens, and protection from other web pages in an operator's browser.
 
-A browser sends any request that a page asks for, from the operator's machine and with remembered credentials. So the
-gate refuses:
-
-- a request that changes something and comes from a page of another origin;
-- a request with an unknown name in its Host header. An attacker can point a name of their own at this server's address
-  (DNS rebinding), and the browser then takes the attacker's page for ours.
+`txraft.net.origins` explains the second. Here, another page may send requests that change nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ import attrs
 from twisted.web.http import Request
 
 from txraft.admin.problems import Forbidden, Unauthorized
-from txraft.net.addresses import is_ip_address, parse_address
+from txraft.net.origins import is_our_name, is_same_origin
 from txraft.net.tcp import certificate_of
 
 SAFE_METHODS = (b"GET", b"HEAD")
@@ -55,13 +50,14 @@ class Gate:
         :raises Unauthorized: there is no operator's certificate, and the token is missing or wrong.
         """
         host = request.getHeader(b"host")
-        if host is not None and not self._is_our_name(host):
+        if host is not None and not is_our_name(host, self.host_names):
             name = host.decode("latin-1")[:80]
             advice = "use this server's IP address, or add the name to http_host_names"
             raise Forbidden(f"unknown name {name!r} in the Host header; {advice}")
         if not self._is_operator(request):
             self._check_monitor(request)
-        if request.method not in SAFE_METHODS and not _is_same_origin(request, host):
+        origin, site = request.getHeader(b"origin"), request.getHeader(b"sec-fetch-site")
+        if request.method not in SAFE_METHODS and not is_same_origin(host, origin, site):
             raise Forbidden("the request comes from a web page of another origin; use this server's own page")
 
     def _is_operator(self, request: Request) -> bool:
@@ -82,14 +78,6 @@ class Gate:
         if request.method not in SAFE_METHODS:
             raise Forbidden("the token is for monitoring only; use the one in admin_token_file")
         request.is_monitor = True  # type: ignore[attr-defined]
-
-    def _is_our_name(self, host: bytes) -> bool:
-        try:
-            name, _ = parse_address(host.decode("latin-1"), 80)
-        except ValueError:
-            return False
-        # An attacker can't point an IP address elsewhere.
-        return name == "localhost" or name in self.host_names or is_ip_address(name)
 
 
 def _names_in(certificate: Any) -> tuple[str, list[str]]:
@@ -127,12 +115,3 @@ def _credential(header: bytes | None) -> bytes:
         except binascii.Error:
             return b""
     return b""
-
-
-def _is_same_origin(request: Request, host: bytes | None) -> bool:
-    """Return False if a browser sent the request for another page. Only browsers send these headers."""
-    origin = request.getHeader(b"origin")
-    if origin is not None:
-        # Behind a proxy with TLS, our own page has an https origin.
-        return host is not None and origin in (b"http://" + host, b"https://" + host)
-    return request.getHeader(b"sec-fetch-site") in (None, b"same-origin", b"none")

@@ -1,0 +1,131 @@
+"""The limits of an HTTP connection: size, time, and how much one client can pile up."""
+
+import pytest
+
+from tests.support.awkward import Awkward
+from tests.support.simulated_api import serving
+from txraft.api import connection
+from txraft.api.port import SMALL_BYTES
+
+CALL = b"POST /call/anything HTTP/1.1\r\nContent-Type: application/json\r\n"
+UNKNOWN = b"GET /x HTTP/1.1\r\n\r\n"
+
+
+@pytest.fixture
+def ports(monkeypatch):
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
+    # Slow heartbeats make minutes cheap.
+    timing = {"heartbeat_rate": 800, "min_election_timeout": 1600, "max_election_timeout": 3200}
+    return serving(Awkward, max_command_bytes=10_000, **timing)
+
+
+def call(value):
+    body = b'{"value": %b}' % value
+    return CALL + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+@pytest.mark.parametrize(
+    ("data", "status"),
+    [
+        (b"\x16\x03\x01 hello\r\n", 400),
+        (CALL + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400),
+        (CALL + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
+        (CALL + b"Transfer-Encoding: chunked\r\n\r\nxyz\r\n", 400),
+        (CALL + b"A: b\r\n" * 600 + b"\r\n", 400),
+        (b"GET /" + b"x" * 20_000, 431),
+        (CALL + b"Content-Length: 99999999\r\n\r\n", 413),
+        (CALL + b"Content-Length: 20001\r\nExpect: 100-continue\r\n\r\n", 413),
+        (CALL + b"Transfer-Encoding: chunked\r\n\r\n2000000\r\n" + b"x" * (17 << 20), 413),
+    ],
+    ids=lambda each: each if isinstance(each, int) else len(each),
+)
+def test_what_is_no_request_gets_one_problem_and_ends_the_connection(ports, data, status):
+    client = ports.connect()
+    client.connection.dataReceived(data)
+    assert (client.response.problem[0], client.is_closed) == (status, True)
+    assert client.transport.value().count(b"Content-Length") == 1
+
+
+def test_a_body_that_is_a_little_too_long_is_read_before_the_refusal(ports):
+    client = ports.connect()
+    assert client.ask("POST", "/call/anything", {"value": "x" * 20_000}).problem == (413, "too_large")
+    assert client.ask("POST", "/call/anything", {"value": 1}).json == 1
+
+
+def test_a_body_may_come_in_chunks_and_byte_by_byte(ports):
+    client = ports.connect()
+    for byte in CALL + b'Transfer-Encoding: chunked\r\n\r\n5\r\n{"val\r\n6\r\nue":7}\r\n0\r\n\r\n':
+        client.connection.dataReceived(bytes([byte]))
+    assert client.wait().json == 7
+
+
+@pytest.mark.parametrize("request_", [b"GET /openapi.json HTTP/1.0\r\n\r\n", CALL + b"Connection: close\r\n\r\n"])
+def test_a_client_may_ask_for_the_end_of_its_connection(ports, request_):
+    client = ports.connect()
+    client.connection.dataReceived(request_ + call(b"1"))
+    assert (client.wait().headers["connection"], client.is_closed) == ("close", True)
+
+
+def test_pipelined_requests_are_answered_in_order_and_reading_pauses_meanwhile(ports):
+    client = ports.connect()
+    client.connection.dataReceived(b"".join(call(b"%d" % number) + UNKNOWN for number in range(200)))
+    assert client.transport.producerState == "paused"
+    assert ports.cluster.run_until(lambda: client.transport.value().count(b"HTTP/1.1 404") == 200)
+    lines = client.transport.value().split(b"\n")
+    assert [int(line) for line in lines if line.isdigit()] == [*range(200)]
+    assert client.transport.producerState == "producing"
+
+
+def test_a_client_that_reads_nothing_gets_no_further_response_and_is_dropped(ports):
+    client = ports.connect()
+    client.connection.pauseProducing()
+    client.connection.dataReceived(UNKNOWN * 3)
+    ports.cluster.run(connection.IDLE_S - 1)
+    assert (client.transport.value().count(b"HTTP/1.1 404"), client.is_closed) == (1, False)
+    ports.cluster.run(2 * connection.TICK_S)
+    assert client.is_closed
+
+
+def test_long_requests_take_a_reactor_turn_each(ports):
+    clients = [ports.connect() for _ in range(3)]
+    for client in clients:
+        client.connection.dataReceived(call(b"!" * SMALL_BYTES))
+    for count in range(1, 4):
+        assert ports.cluster.run_until(lambda count=count: clients[count - 1].response is not None)
+        assert sum(client.response is not None for client in clients) == count
+
+
+def test_a_request_that_trickles_in_has_a_deadline_and_an_idle_connection_a_longer_one(ports):
+    slow, idle = ports.connect(), ports.connect()
+    slow.connection.dataReceived(CALL)
+    for _ in range(connection.REQUEST_S + connection.TICK_S + 1):
+        slow.connection.dataReceived(b"A: b\r\n")
+        ports.cluster.run(1)
+    assert (slow.response.problem, slow.is_closed, idle.is_closed) == ((408, "too_slow"), True, False)
+    ports.cluster.run(connection.IDLE_S - connection.REQUEST_S)
+    assert (idle.response, idle.is_closed) == (None, True)
+
+
+def test_a_command_without_an_answer_in_time_has_an_unknown_outcome(ports):
+    ports.cluster.elect()._server.holds_commands = True
+    client = ports.connect()
+    assert client.ask("POST", "/call/anything").problem == (504, "outcome_unknown")
+    ports.cluster.elect()._server.holds_commands = False
+    assert client.ask("POST", "/call/anything", {"value": 2}).json == 2
+    assert client.transport.value().count(b"HTTP/1.1") == 1
+
+
+def test_a_connection_beyond_the_limit_is_told_to_try_again(ports):
+    factory = ports.factories["s1"]
+    factory.accepted = factory.limits.connections
+    client = ports.connect()
+    assert (client.response.problem, client.is_closed) == ((503, "not_done"), True)
+
+
+def test_a_stop_answers_the_pending_command_and_ends_a_watch(ports):
+    watching = ports.connect()
+    watching.ask("GET", "/call/divide?top=1&bottom=1", Accept="text/event-stream")
+    idle, busy = ports.connect(), ports.connect().begin("POST", "/call/anything", {"value": 3})
+    ports.factories["s1"].finish()
+    assert [each.is_closed for each in (watching, idle, busy)] == [True, True, False]
+    assert (watching.response.events[-1]["status"], busy.wait().json, busy.is_closed) == (503, 3, True)

@@ -1,0 +1,124 @@
+"""Outcomes of calls as responses, and watches as server-sent events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from txraft.api.connection import Exchange
+from txraft.api.problems import Kind, Problem
+from txraft.frontend import User
+from txraft.typed.calls import decode_outcome
+from txraft.typed.description import MethodInfo
+from txraft.typed.json_calls import result_as_json
+from txraft.typed.json_values import pieces
+
+LARGE_BYTES = 16 << 10
+"""A longer result becomes JSON in slices, between the server's other work."""
+
+SLICE_S = 0.005
+_TAKEN_APART = 3
+"""So many outer levels of a large result are taken apart, even if they have few items."""
+
+Later = Callable[..., None]
+"""Takes an exchange, a function and its arguments. See `Turns.add`."""
+
+
+class Answer:
+    """Waits for the outcome of one call, and responds with it."""
+
+    __slots__ = ("_exchange", "_later", "_method", "_user")
+
+    def __init__(self, exchange: Exchange, method: MethodInfo, user: User, later: Later) -> None:
+        self._exchange, self._method, self._user, self._later = exchange, method, user, later
+
+    def callback(self, outcome: Any) -> None:
+        if isinstance(outcome, Failure):
+            self._exchange.fail(outcome.value)
+        else:
+            self._exchange.attempt(self._convert, outcome)
+
+    def errback(self, error: Exception) -> None:
+        self._exchange.fail(error)
+
+    def _convert(self, outcome: bytes) -> None:
+        if not self._method.is_command:
+            self._require_user()
+        if len(outcome) <= LARGE_BYTES:
+            self._send(result_as_json(self._method, outcome))
+        else:
+            self._later(self._exchange, self._slice, _json_in_pieces(self._method, outcome), [])
+
+    def _require_user(self) -> None:
+        """A server that was behind has caught up for the read, and may know by now that the user is gone."""
+        now = self._exchange.connection.host.logins.present(self._user)
+        if now is None or now.password != self._user.password:
+            raise Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again")
+
+    def _slice(self, coming: Iterator[bytes], made: list[bytes]) -> None:
+        seconds = self._exchange.connection.host.reactor.seconds
+        deadline = seconds() + SLICE_S
+        for piece in coming:
+            made.append(piece)
+            if seconds() >= deadline:
+                self._later(self._exchange, self._slice, coming, made)
+                return
+        self._send(b"".join(made))
+
+    def _send(self, result: bytes) -> None:
+        self._exchange.respond(result)
+
+
+def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
+    """Yield what `result_as_json` returns, or raise what it raises."""
+    try:
+        result = decode_outcome(method.function, outcome)
+    except Exception:
+        yield result_as_json(method, outcome)
+    else:
+        yield from pieces(result, _TAKEN_APART)
+
+
+class Watch(Answer):
+    """
+    Sends a query's result as an event, and again whenever it has changed. An error is the last event.
+
+    It asks for the next result only when the client has read the last one. So a slow client skips results, but never
+    the last one, and the server queues nothing for it.
+    """
+
+    __slots__ = ("_call", "_is_held", "_seen", "_waiting")
+
+    def start(self, call: bytes) -> None:
+        """Send the present result."""
+        self._call, self._seen, self._is_held = call, b"", False
+        self._waiting: Deferred[Any] | None = None
+        exchange = self._exchange
+        exchange.on_over, exchange.on_caught_up, exchange.on_users = self._cancel, self._resume, self._require_user
+        self._ask()
+
+    def _ask(self) -> None:
+        self._waiting = self._exchange.connection.host.watch(self._call, lambda outcome: outcome != self._seen)
+        self._waiting.addBoth(self._note)
+
+    def _note(self, outcome: Any) -> None:
+        self._waiting, self._seen = None, outcome
+        self.callback(outcome)
+
+    def _send(self, result: bytes) -> None:
+        self._exchange.send_event(b"data: %b\n\n" % result)
+        self._is_held = True
+        if not self._exchange.connection.is_behind:
+            self._resume()
+
+    def _resume(self) -> None:
+        if self._is_held:
+            self._is_held = False
+            self._ask()
+
+    def _cancel(self) -> None:
+        if self._waiting is not None:
+            self._waiting.cancel()

@@ -1,0 +1,186 @@
+"""
+What a request asks for: its arguments, and its idempotency key.
+
+A server converts arguments in its reactor, where a long pause would cost the cluster its leader. So a request has a
+limit of values, and not only of bytes.
+"""
+
+from __future__ import annotations
+
+import decimal
+import re
+from decimal import Decimal
+from typing import Any
+from urllib.parse import parse_qsl
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.api.connection import Exchange
+from txraft.api.problems import Kind, Problem
+from txraft.typed.description import MethodInfo
+from txraft.typed.json_calls import arguments_from_texts
+from txraft.typed.json_types import DICTS, RECORDS, SETS, alternatives, is_array
+from txraft.typed.json_values import MAX_DIGITS, dumps, loads
+
+MAX_VALUES = 10_000
+"""How many numbers, texts, arrays and objects the arguments may consist of."""
+
+KEY_PATTERN = "^[!-~](?:[ -~]{0,253}[!-~])?$"
+
+_KEY = re.compile(KEY_PATTERN.encode())
+_JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]+[eE])")
+_EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
+_SHORT = 10**18
+_encode = msgspec.json.Encoder().encode
+
+
+def arguments_of(exchange: Exchange, method: MethodInfo, query: bytes) -> Any:
+    """
+    Return the arguments by name, for `call_from_json`.
+
+    :raises Problem: the request is malformed. `WrongArguments` means the same.
+    """
+    if exchange.method == b"POST":
+        if query:
+            raise Problem(Kind.BAD_REQUEST, "POST takes its arguments as a JSON object in the body, not in the URL")
+        arguments = _from_body(exchange) if exchange.body else {}
+    elif exchange.body:
+        raise Problem(Kind.BAD_REQUEST, "GET takes its arguments in the URL; use POST for a body")
+    else:
+        try:
+            pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict") if query else []
+        except ValueError:
+            raise Problem(Kind.BAD_REQUEST, "the query string isn't percent-encoded UTF-8") from None
+        arguments = arguments_from_texts(method, pairs)
+    if isinstance(arguments, dict):
+        _require_few_values(arguments)
+    return arguments
+
+
+def _from_body(exchange: Exchange) -> Any:
+    media_type, body = exchange.header(b"Content-Type") or b"", exchange.body
+    # A form of another web page can't send this type.
+    if media_type != b"application/json" and media_type.partition(b";")[0].strip().lower() != b"application/json":
+        raise Problem(Kind.NOT_JSON, "send the header Content-Type: application/json, as `curl --json` does")
+    if exchange.header(b"Content-Encoding") not in (None, b"identity"):
+        raise Problem(Kind.NOT_JSON, "send the body without a Content-Encoding")
+    if len(body) > MAX_VALUES and _count_roughly(body) > 2 * MAX_VALUES:
+        raise _too_many("the body")
+    try:
+        return loads(body)
+    except ValueError as error:
+        raise Problem(Kind.BAD_REQUEST, f"the body isn't JSON: {error}") from None
+
+
+def _count_roughly(body: bytes) -> int:
+    """Return at most twice the number of values in JSON. This is much quicker than to parse a million of them."""
+    # A value has at most a name and a text, so the last piece is outside of texts, or there are too many anyway.
+    pieces = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 8 * MAX_VALUES)
+    outside = b"".join(pieces[::2])
+    return outside.count(b",") + outside.count(b"[") + outside.count(b"{")
+
+
+def _require_few_values(arguments: dict[str, Any]) -> None:
+    left = MAX_VALUES
+    for name, argument in arguments.items():
+        waiting = [argument]
+        while waiting:
+            value = waiting.pop()
+            left -= 1
+            if type(value) is list:
+                waiting += value
+            elif type(value) is dict:
+                waiting += value.values()
+                waiting += [_in_key(key) for key in value if _JSON_KEY.match(key)]
+            elif type(value) is Decimal:
+                # As an integer, `1e4000` takes as long as a few hundred values.
+                left -= max(0, min(value.adjusted(), MAX_DIGITS) - 300) // 10
+            if left < 0:
+                raise _too_many(name[:80], argument=name[:80])
+
+
+def _in_key(key: str) -> object:
+    """Return the value of a key that is JSON itself, such as a tuple."""
+    if len(key) > MAX_VALUES and _count_roughly(key.encode(errors="replace")) > 2 * MAX_VALUES:
+        raise _too_many("a key")
+    try:
+        return loads(key)
+    except ValueError:
+        return None
+
+
+def _too_many(what: str, **members: Any) -> Problem:
+    return Problem(Kind.TOO_LARGE, f"{what}: more than {MAX_VALUES} values; send them in several calls", **members)
+
+
+# -- idempotency keys
+
+
+def key_of(exchange: Exchange) -> bytes | None:
+    """
+    Return the idempotency key, or None. It may be in quotes, as a structured header has its texts.
+
+    :raises Problem: the key is malformed.
+    """
+    key = exchange.header(b"Idempotency-Key")
+    if key is None:
+        return None
+    if not _KEY.match(key):
+        raise Problem(Kind.BAD_REQUEST, "an Idempotency-Key has 1 to 255 printable ASCII characters")
+    return key[1:-1] if len(key) > 2 and key[:1] == key[-1:] == b'"' else key
+
+
+def identity_of(method: MethodInfo, arguments: dict[str, Any]) -> bytes:
+    """
+    Return what is the same for all repetitions of a call. Call this for arguments that fit the method.
+
+    It doesn't depend on the order of names or of a set's items, on how a number is spelt, or on whether a default is
+    written. Unlike the bytes of a call, it stays the same when a later version adds parameters or fields. Its hash is
+    in the log, so never change it.
+    """
+    given = {}
+    for each in method.parameters:
+        if each.name in arguments:
+            value = _canonical(arguments[each.name], [each.kind])
+            if each.is_required or _encode(value) != _encode(_canonical(loads(dumps(each.default)), [each.kind])):
+                given[each.name] = value
+    return _encode([method.name, sorted(given.items())])
+
+
+def _canonical(value: Any, possible: list[Any]) -> Any:
+    """:param possible: the types that the value may have."""
+    kind = type(value)
+    if kind is Decimal or (kind is int and not -_SHORT < value < _SHORT):
+        is_short = -_SHORT < value < _SHORT and value == int(value)
+        return int(value) if is_short else msgspec.Raw(_EXACT.to_sci_string(_EXACT.normalize(value)).upper())
+    if kind is not list and kind is not dict:
+        return value
+    members = [one for each in possible for one in alternatives(each)]
+    if kind is dict:
+        return {name: _canonical(value[name], _types_at(name, members)) for name in sorted(value)}
+    items = [_canonical(item, _types_at(place, members)) for place, item in enumerate(value)]
+    arrays = [each for each in members if isinstance(each, _ARRAYS) or is_array(each)]
+    return sorted(items, key=_encode) if arrays and all(isinstance(each, SETS) for each in arrays) else items
+
+
+_ARRAYS = kinds.CollectionType | kinds.TupleType | kinds.AnyType
+
+
+def _types_at(step: int | str, members: list[Any]) -> list[Any]:
+    """Return the types that an item of an array, or a member of an object, may have."""
+    found: list[Any] = []
+    for each in members:
+        if isinstance(each, kinds.AnyType):
+            found.append(each)
+        elif isinstance(step, str):
+            found += [each.value_type] if isinstance(each, DICTS) else []
+            found += [one.type for one in each.fields if one.encode_name == step] if isinstance(each, RECORDS) else []
+        elif isinstance(each, kinds.CollectionType):
+            found.append(each.item_type)
+        elif isinstance(each, kinds.TupleType):
+            found += each.item_types[step : step + 1]
+        elif isinstance(each, RECORDS) and is_array(each):
+            tag = [] if getattr(each, "tag", None) is None else [kinds.AnyType()]
+            found += [*tag, *(one.type for one in each.fields)][step : step + 1]
+    return found

@@ -1,0 +1,369 @@
+"""
+One client's HTTP connection. twisted.web parses the requests, and `txraft.frontend.Connection` owns the socket.
+
+A connection has one request at a time. The next one is parsed when the client has taken the last response, so no client
+can pile up work or responses. Each response is one write.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any
+
+from twisted.internet.interfaces import IPushProducer
+from twisted.internet.protocol import connectionDone
+from twisted.python.failure import Failure
+from twisted.web import http
+from zope.interface import implementer
+
+from txraft.api.problems import MEDIA_TYPE, Kind, Problem, problem_of
+from txraft.frontend import Connection, ConnectionFactory
+
+TICK_S = 5
+"""How often a connection looks at the times below. Each may be exceeded by so much."""
+
+REQUEST_S = 30
+"""How long a request may take to arrive, from its first byte."""
+
+ANSWER_S = 30
+"""How long a request may wait for its answer."""
+
+IDLE_S = 75
+"""How long a client may take to read a response and begin its next request. Load balancers often allow 60 s."""
+
+KEEP_ALIVE_S = 15
+"""A quiet stream gets a comment after this time, so that proxies keep it open."""
+
+MAX_DISCARDED_BYTES = 16 << 20
+"""So much of a body that is too long is read. A client that is cut off while it sends may never see the response."""
+
+_SAFETY = b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nCross-Origin-Resource-Policy: same-origin\r\n"
+
+
+@lru_cache(16)
+def _head(status: int, media_type: str, now_s: int) -> bytes:
+    lines = b"HTTP/1.1 %d %b\r\nDate: %b\r\nContent-Type: %b\r\n"
+    phrase = http.RESPONSES.get(status, b"Error")
+    return lines % (status, phrase, http.datetimeToString(now_s), media_type.encode()) + _SAFETY
+
+
+class Exchange(http.Request):
+    """
+    A request, and the way to its response. Only the first response counts.
+
+    :ivar headers: the values of each header, by its name as in `Content-Type`.
+    :ivar is_over: whether it has its response, or the client has left.
+    :ivar is_submitted: whether the node has a command for it. From then on, no error may say that nothing was done.
+    :ivar on_over: called when it is over.
+    :ivar on_caught_up: called when the client of a stream has read what was sent.
+    :ivar on_users: called when the users have changed.
+    """
+
+    headers: dict[bytes, list[bytes]]
+    body = b""
+    is_over = is_streaming = is_submitted = False
+    on_over: Callable[[], object] | None = None
+    on_caught_up: Callable[[], object] | None = None
+    on_users: Callable[[], object] | None = None
+
+    def __init__(self, channel: _Channel, queued: object = False) -> None:
+        super().__init__(channel)
+        self.connection = channel.connection
+        self._pieces: list[bytes] = []
+        self._size = 0
+
+    # -- called by twisted.web
+
+    def parseCookies(self) -> None:
+        """Nothing here uses cookies."""
+
+    def gotLength(self, length: int | None) -> None:
+        limit = self.connection.limits.request_bytes
+        if length and length > limit and (length > MAX_DISCARDED_BYTES or self.getHeader(b"expect")):
+            self.connection.end_with(self._too_large())
+
+    def handleContentChunk(self, data: bytes) -> None:
+        self._size += len(data)
+        if self._size <= self.connection.limits.request_bytes:
+            self._pieces.append(data)
+        elif self._size > MAX_DISCARDED_BYTES:
+            self.connection.end_with(self._too_large())
+
+    def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
+        self.method, self.uri, self.clientproto = command, path, version
+        self.headers = dict(self.requestHeaders.getAllRawHeaders())  # type: ignore[arg-type]
+        self.body, self._pieces = b"".join(self._pieces), []
+        self.connection.begin(self, self._too_large() if self._size > len(self.body) else None)
+
+    def _too_large(self) -> Problem:
+        limit = self.connection.limits.request_bytes
+        return Problem(Kind.TOO_LARGE, f"the body has more than {limit} bytes; send less, or raise max_command_bytes")
+
+    # -- for handlers
+
+    def header(self, name: bytes) -> bytes | None:
+        """:raises Problem: the request has this header twice."""
+        values = self.headers.get(name)
+        if values is not None and len(values) > 1:
+            raise Problem(Kind.BAD_REQUEST, f"the header {name.decode()} is there twice")
+        return values[0] if values else None
+
+    def attempt(self, step: Callable[..., object], *arguments: object) -> None:
+        """Call a function, unless this exchange is over. What it raises becomes the response."""
+        if not self.is_over:
+            try:
+                step(*arguments)
+            except Exception as error:
+                self.fail(error)
+
+    def fail(self, error: BaseException | None) -> None:
+        """Respond with the problem for an exception. A stream gets it as its last event."""
+        problem = problem_of(error)
+        if problem.kind is Kind.INTERNAL_ERROR and not self.is_over:
+            self._log.failure("unexpected error for a request on api_port", Failure(error))
+        if self.is_streaming:
+            self.send_event(b"event: problem\ndata: %b\n\n" % problem.encode())
+            self.connection.end(self, b"0\r\n\r\n" if self.chunked else b"")
+        else:
+            self.respond(problem.encode(), problem.kind.status, MEDIA_TYPE, problem.headers)
+
+    def respond(
+        self, body: bytes, status: int = 200, media_type: str = "application/json", headers: Mapping[str, str] = {}
+    ) -> None:
+        """Send the response. A line break ends its JSON, for the sake of a shell's prompt."""
+        if not self.is_over:
+            head = self.connection.head(status, media_type, headers)
+            content = b"" if self.method == b"HEAD" else body + b"\n"
+            self.connection.end(self, b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body) + 1, content))
+
+    def send_event(self, event: bytes) -> None:
+        """Send a server-sent event. The first one begins the response."""
+        if self.is_over:
+            return
+        head = b""
+        if not self.is_streaming:
+            self.is_streaming, self.chunked = True, self.clientproto == b"HTTP/1.1"
+            # Without the first header, nginx would keep events back.
+            headers = {"X-Accel-Buffering": "no", **({"Transfer-Encoding": "chunked"} if self.chunked else {})}
+            self.connection.is_last = True
+            head = self.connection.head(200, "text/event-stream", headers) + b"\r\n"
+        self.connection.send_part(head + (b"%x\r\n%b\r\n" % (len(event), event) if self.chunked else event))
+
+
+@implementer(IPushProducer)
+class _Wire:
+    """What twisted.web takes for its transport. It pauses this when many bytes wait behind the present request."""
+
+    disconnecting = is_paused = False
+
+    def __init__(self, connection: HttpConnection) -> None:
+        self._connection = connection
+
+    def write(self, data: bytes) -> None:
+        """twisted.web itself writes only "100 Continue", and a "400 Bad Request" without a body."""
+        if data.startswith(b"HTTP/1.1 400"):
+            self._connection.end_with(Problem(Kind.BAD_REQUEST, "this isn't valid HTTP/1.1, or has too many headers"))
+        else:
+            self._connection.send(data)
+
+    def loseConnection(self) -> None:
+        self._connection.close()
+
+    def pauseProducing(self) -> None:
+        self.is_paused = True
+        self._connection.regulate()
+
+    def resumeProducing(self) -> None:
+        if self.is_paused:
+            self.is_paused = False
+            self._connection.regulate()
+
+    def stopProducing(self) -> None:
+        """Never called."""
+
+    def registerProducer(self, producer: object, streaming: bool) -> None:
+        """The connection itself knows whether the client is behind."""
+
+    def unregisterProducer(self) -> None:
+        """See `registerProducer`."""
+
+    def getPeer(self) -> None:
+        """The connection has the addresses."""
+
+    getHost = getPeer
+
+
+class _Channel(http.HTTPChannel):
+    requestFactory: Any = Exchange
+
+    def __init__(self, connection: HttpConnection) -> None:
+        super().__init__()
+        self.connection = connection
+
+    def rawDataReceived(self, data: bytes) -> None:
+        super().rawDataReceived(data)
+        if len(data) > self.MAX_LENGTH and self.requests and hasattr(self.requests[0], "headers"):
+            # twisted.web keeps what follows a body, but looks at its size only when more comes. It would grow for ever.
+            super().rawDataReceived(b"")
+
+    def lineLengthExceeded(self, line: bytes) -> None:
+        why = f"a line has more than {self.MAX_LENGTH} bytes; send long arguments with POST"
+        self.connection.end_with(Problem(Kind.HEADERS_TOO_LARGE, why))
+
+
+class HttpConnection(Connection):
+    """
+    :param handle: gets each complete request. It may raise what `problem_of` knows.
+    :ivar is_last: whether to close this connection after the present response.
+    :ivar known_host: the last Host header that was checked.
+    :ivar credentials: the Authorization header with which the client became `user`.
+    """
+
+    how_to_log_in = "this cluster has users; send your user and password, as with `curl --user`"
+    may_pause = False
+
+    def __init__(self, factory: ConnectionFactory, address: str, handle: Callable[[Exchange], None]) -> None:
+        super().__init__(factory, address)
+        self.is_last = False
+        self.known_host: bytes | None = None
+        self.credentials: bytes | None = None
+        self._handle = handle
+        self._wire, self._channel = _Wire(self), _Channel(self)
+        self._channel.makeConnection(self._wire)
+        self._exchange: Exchange | None = None
+        self._is_parsing = self._is_arriving = False
+        self._waited_s = 0
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._exchange is None and not self._is_arriving:
+            self._is_arriving, self._waited_s = True, 0
+        self._parse(self._channel.dataReceived, data)
+
+    def _parse(self, step: Callable[[Any], object], argument: object) -> None:
+        if not self.is_connected:
+            return
+        self._is_parsing = True
+        try:
+            step(argument)
+        except ValueError:
+            # Such as a Content-Length with thousands of digits.
+            self.end_with(Problem(Kind.BAD_REQUEST, "this isn't valid HTTP/1.1"))
+        finally:
+            self._is_parsing = False
+
+    def is_busy(self) -> bool:
+        return self._wire.is_paused
+
+    def close(self) -> None:
+        self._wire.disconnecting = True
+        super().close()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """A command that the node has is still executed."""
+        self.is_connected = False
+        if self._exchange is not None:
+            self.end(self._exchange, b"")
+        super().connectionLost(reason)
+
+    # -- one exchange
+
+    def begin(self, exchange: Exchange, problem: Problem | None) -> None:
+        """A request is complete."""
+        if self.is_connected:
+            self._exchange, self._is_arriving, self._waited_s = exchange, False, 0
+            self.is_last |= not self._channel.persistent
+            if problem is None:
+                exchange.attempt(self._handle, exchange)
+            else:
+                exchange.fail(problem)
+
+    def head(self, status: int, media_type: str, headers: Mapping[str, str]) -> bytes:
+        """Return the first lines of a response."""
+        head = _head(status, media_type, int(time.time()))
+        for name, value in headers.items():
+            head += f"{name}: {value}\r\n".encode()
+        return head + b"Connection: close\r\n" if self.is_last else head
+
+    def send_part(self, data: bytes) -> None:
+        """Send a part of a stream."""
+        self._waited_s = 0
+        self.send(data)
+
+    def end(self, exchange: Exchange, data: bytes) -> None:
+        """Send the last bytes of a response."""
+        if exchange.is_over:
+            return
+        exchange.is_over, self._waited_s = True, 0
+        if exchange.on_over is not None:
+            exchange.on_over()
+        self.send(data)
+        if self.is_last:
+            self.close()
+        elif self._is_parsing:
+            # A client may send a thousand requests at once that need no node. Each gets a reactor turn of its own.
+            self.callLater(0, self._go_on)
+        else:
+            self._go_on()
+
+    def _go_on(self) -> None:
+        exchange = self._exchange
+        if exchange is not None and exchange.is_over and not self.is_behind:
+            self._exchange = None
+            self._parse(self._channel.requestDone, exchange)
+
+    def caught_up(self) -> None:
+        super().caught_up()
+        exchange = self._exchange
+        if exchange is not None and not exchange.is_over and exchange.on_caught_up is not None:
+            exchange.attempt(exchange.on_caught_up)
+        self._go_on()
+
+    def note_users(self) -> None:
+        """Each request is judged by the users of its moment, so the connection stays open."""
+        exchange = self._exchange
+        if exchange is not None and exchange.on_users is not None:
+            exchange.attempt(exchange.on_users)
+
+    # -- other ends
+
+    def end_with(self, problem: Problem) -> None:
+        """Respond to what isn't a complete request, and close the connection."""
+        self.is_last, body = True, problem.encode() + b"\n"
+        head = self.head(problem.kind.status, MEDIA_TYPE, problem.headers)
+        self.send(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))
+        self.close()
+
+    def refuse(self) -> None:
+        """There are too many connections, or the server stops."""
+        why = "is stopping" if self.factory.is_finishing else f"has {self.factory.accepted} connections, its limit"
+        self.end_with(Problem(Kind.NOT_DONE, f"this server {why}"))
+
+    def finish(self) -> None:
+        """Close the connection after the response that is due. A stream ends now."""
+        exchange, self.is_last = self._exchange, True
+        if exchange is not None and exchange.is_streaming:
+            exchange.fail(Problem(Kind.NOT_DONE, "this server is stopping"))
+        if exchange is None or exchange.is_over:
+            super().finish()
+
+    def idle(self) -> None:
+        """Look at the times. This costs a request less than a timer of its own."""
+        self.setTimeout(TICK_S)
+        waited_s, exchange = self._waited_s, self._exchange
+        self._waited_s += TICK_S
+        if self.is_behind or not self.is_connected:
+            if waited_s >= IDLE_S:
+                self.drop(f"it hasn't read its response in {IDLE_S} s")
+        elif exchange is None:
+            if self._is_arriving and waited_s >= REQUEST_S:
+                self.end_with(Problem(Kind.TOO_SLOW, f"the request was incomplete after {REQUEST_S} s"))
+            elif waited_s >= IDLE_S:
+                self.close()
+        elif exchange.is_streaming:
+            if waited_s >= KEEP_ALIVE_S:
+                exchange.send_event(b":\n\n")
+        elif waited_s >= ANSWER_S:
+            kind = Kind.OUTCOME_UNKNOWN if exchange.is_submitted else Kind.NOT_DONE
+            exchange.fail(Problem(kind, f"the cluster gave no answer in {ANSWER_S} s; see `raftctl why`"))

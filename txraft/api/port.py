@@ -1,0 +1,242 @@
+"""
+The port of the HTTP API: who may ask, and for what.
+
+A request has the rights of a client, whatever certificate it comes with. The checks have a fixed order: the origin, the
+state of this server, the user, the method, and last the arguments. So a stranger learns no name of a method, and a
+server on standby doesn't judge a request by code that isn't active.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections import deque
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import TypeGuard
+from urllib.parse import unquote
+
+from txraft.api.answers import Answer, Watch
+from txraft.api.arguments import arguments_of, identity_of, key_of
+from txraft.api.connection import TICK_S, Exchange, HttpConnection
+from txraft.api.openapi import document
+from txraft.api.problems import Kind, Problem
+from txraft.errors import ConfigError
+from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
+from txraft.net.origins import is_our_name, is_same_origin
+from txraft.typed.description import MachineInfo, MethodInfo, describe_machine, quoted, suggestion
+from txraft.typed.json_calls import call_from_json
+from txraft.typed.json_values import dumps
+from txraft.typed.parts import layout_of
+from txraft.typed.state_machine import TypedStateMachine
+
+MAX_CONNECTIONS = 2000
+
+SMALL_BYTES = 2048
+"""A longer request may take milliseconds to convert, so it waits for a reactor turn of its own."""
+
+_OF_BROWSERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
+_READING = (b"GET", b"HEAD")
+
+
+def can_serve(machine: object) -> TypeGuard[TypedStateMachine]:
+    """Return whether a state machine is a typed one. Others have no methods to describe."""
+    return isinstance(machine, TypedStateMachine)
+
+
+def listen(
+    host: Host, machine: TypedStateMachine, interface: str, port: int, parts: Collection[str], names: Collection[str]
+) -> ConnectionFactory:
+    """
+    Serve a typed machine over HTTP.
+
+    :param parts: the parts to serve, such as `mails`, or single methods of them, such as `mails.put`.
+    :param names: this server's names, besides `localhost` and IP addresses.
+    :raises ConfigError: the machine lacks one of `parts`.
+    """
+    layout = layout_of(machine.running_class)
+    known = [name for name in (*layout.parts, *layout.methods) if name in layout.parts or "." in name][1:]
+    for name in parts:
+        if name not in known:
+            raise ConfigError(f"api_parts: the class has no part or part's method {name}{suggestion(name, known)}")
+    api = Api(host, machine, frozenset(parts), frozenset(names))
+    # Base64 makes bytes a third longer.
+    limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S, connections=MAX_CONNECTIONS)
+    return host.listen(partial(HttpConnection, handle=api.handle), interface, port, limits=limits, has_users=True)
+
+
+class Turns:
+    """Work that takes milliseconds. One piece runs in a reactor turn, so that heartbeats get theirs in between."""
+
+    def __init__(self, host: Host) -> None:
+        self._reactor = host.reactor
+        self._waiting: deque[tuple[Exchange, Callable[..., None], tuple[object, ...]]] = deque()
+
+    def add(self, exchange: Exchange, step: Callable[..., None], *arguments: object) -> None:
+        """Let `exchange` attempt a step after those that wait."""
+        self._waiting.append((exchange, step, arguments))
+        if len(self._waiting) == 1:
+            self._reactor.callLater(0, self._next)
+
+    def _next(self) -> None:
+        exchange, step, arguments = self._waiting[0]
+        try:
+            exchange.attempt(step, *arguments)
+        finally:
+            self._waiting.popleft()
+            if self._waiting:
+                self._reactor.callLater(0, self._next)
+
+
+class Api:
+    """Answers the requests of all connections. See `listen`."""
+
+    def __init__(self, host: Host, machine: TypedStateMachine, parts: frozenset[str], names: frozenset[str]) -> None:
+        self._host, self._machine, self._parts, self._names = host, machine, parts, names
+        self._later = Turns(host).add
+        self._about: MachineInfo | None = None
+        self._served: dict[str, MethodInfo] = {}
+        self._documents: dict[bool, bytes] = {}
+
+    def handle(self, exchange: Exchange) -> None:
+        """Begin to answer a request."""
+        self._check_origin(exchange)
+        if len(exchange.body) + len(exchange.uri) > SMALL_BYTES:
+            self._later(exchange, self._identify, exchange)
+        else:
+            self._identify(exchange)
+
+    # -- who may ask
+
+    def _check_origin(self, exchange: Exchange) -> None:
+        """:raises Problem: a browser has sent this for another web page. See `txraft.net.origins`."""
+        host, headers = exchange.header(b"Host"), exchange.headers
+        if host is not None and host != exchange.connection.known_host:
+            if not is_our_name(host, self._names):
+                advice = "use this server's IP address, or add the name to http_host_names"
+                raise Problem(Kind.FORBIDDEN, f"unknown name {quoted(host.decode('latin-1'))} in Host; {advice}")
+            exchange.connection.known_host = host
+        # Another page may link to the document. It can't read it.
+        if not _OF_BROWSERS.isdisjoint(headers) and exchange.uri != b"/openapi.json":
+            # Over plain HTTP, the GET of an image names its page only in Referer.
+            referer = exchange.header(b"Referer")
+            origin = exchange.header(b"Origin") or (referer and b"/".join(referer.split(b"/", 3)[:3]))
+            if not is_same_origin(host, origin, exchange.header(b"Sec-Fetch-Site")):
+                raise Problem(Kind.FORBIDDEN, "the request comes from a web page of another origin")
+
+    def _require_serving(self, exchange: Exchange) -> None:
+        if (refusal := self._host.why_not_serving()) is not None:
+            # The client's next connection may reach another server.
+            exchange.connection.is_last = True
+            raise refusal
+
+    def _identify(self, exchange: Exchange) -> None:
+        """Find the request's user, and go on with `_route`."""
+        self._require_serving(exchange)
+        logins, connection = self._host.logins, exchange.connection
+        if not logins.is_ready:
+            if logins.problem is not None:
+                raise Problem(Kind.NOT_DONE, f"this server is starting: {logins.problem}")
+            exchange.on_users = partial(self._identify, exchange)
+            return
+        exchange.on_users = None
+        stranger, credentials = logins.present(), exchange.header(b"Authorization")
+        if credentials is None or stranger is ANYBODY:
+            if stranger is None:
+                raise Problem(Kind.LOGIN_NEEDED, connection.how_to_log_in)
+            self._route(exchange, stranger)
+        elif credentials == connection.credentials and (user := connection.user) and logins.present(user) is user:
+            self._route(exchange, user)
+        else:
+            connection.credentials = None
+            login = connection.log_in(*_user_and_password(credentials))
+            login.addCallback(partial(exchange.attempt, self._logged_in, exchange, credentials))
+            login.addErrback(connection.abort)
+
+    def _logged_in(self, exchange: Exchange, credentials: bytes, is_right: bool) -> None:
+        user = exchange.connection.user
+        if not is_right or user is None:
+            raise Problem(Kind.LOGIN_NEEDED, "wrong user or password")
+        exchange.connection.credentials = credentials
+        self._require_serving(exchange)
+        self._route(exchange, user)
+
+    # -- for what
+
+    def _describe(self) -> MachineInfo:
+        """Return the active version, and bring `_served` up to date."""
+        about = describe_machine(self._machine)
+        if about is not self._about:
+            self._about, self._documents, parts = about, {}, self._parts
+            self._served = {name: each for name, each in about.methods.items() if {name, each.part} & {"", *parts}}
+        return about
+
+    def _route(self, exchange: Exchange, user: User) -> None:
+        path, _, query = exchange.uri.partition(b"?")
+        about = self._describe()
+        if path.startswith(b"/call/"):
+            self._call(exchange, about.method(unquote(path[6:]), self._served), query, user)
+        elif path != b"/openapi.json":
+            why = f"unknown path {quoted(path.decode('latin-1'))}; call /call/NAME, and see /openapi.json for the names"
+            raise Problem(Kind.NOT_FOUND, why)
+        elif exchange.method not in _READING:
+            raise Problem(Kind.METHOD_NOT_ALLOWED, "use GET for this path", {"Allow": "GET, HEAD"})
+        else:
+            has_users = self._host.logins.present() is not ANYBODY
+            if has_users not in self._documents:
+                self._documents[has_users] = dumps(document(about, self._served.values(), has_users))
+            exchange.respond(self._documents[has_users])
+
+    def _call(self, exchange: Exchange, method: MethodInfo, query: bytes, user: User) -> None:
+        if exchange.method != b"POST" and (method.is_command or exchange.method not in _READING):
+            what, allowed = ("command", "POST") if method.is_command else ("query", "GET, HEAD, POST")
+            raise Problem(Kind.METHOD_NOT_ALLOWED, f"{method.name} is a {what}; use {allowed}", {"Allow": allowed})
+        if method.is_command and not user.may_write:
+            raise Problem(Kind.FORBIDDEN, f"the user {user.name} may only read")
+        arguments = arguments_of(exchange, method, query)
+        call = call_from_json(method, arguments)
+        if _wants_events(exchange, method):
+            Watch(exchange, method, user, self._later).start(call)
+            return
+        answer = Answer(exchange, method, user, self._later)
+        if not method.is_command:
+            self._host.submit_read(call, answer)
+            return
+        if (key := key_of(exchange)) is None:
+            # It isn't repeated after a change of the leader, so it runs at most once.
+            self._host.submit(call, answer)
+        else:
+            self._host.submit_with_key(user.name, key, identity_of(method, arguments), call, answer)
+        exchange.is_submitted = True
+
+
+def _user_and_password(credentials: bytes) -> tuple[str, bytes]:
+    """:raises Problem: this isn't HTTP's basic authentication."""
+    scheme, _, value = credentials.partition(b" ")
+    try:
+        name, colon, password = base64.b64decode(value.strip(), validate=True).partition(b":")
+    except ValueError:
+        colon = b""
+    if scheme.lower() != b"basic" or not colon:
+        raise Problem(Kind.LOGIN_NEEDED, "send user and password with basic authentication, as `curl --user` does")
+    return name.decode("latin-1"), password
+
+
+def _wants_events(exchange: Exchange, method: MethodInfo) -> bool:
+    """
+    Return whether the client prefers events to JSON. A generated client may name both types for each call.
+
+    :raises Problem: it accepts only events, and the method is a command.
+    """
+    accepted = b",".join(exchange.headers.get(b"Accept", ())).lower()
+    if b"text/event-stream" not in accepted or exchange.method == b"HEAD":
+        return False
+    weights = {}
+    for media_range in accepted.split(b","):
+        media_type, *options = (each.strip() for each in media_range.split(b";"))
+        # These numbers have one digit before the point, so their texts have the same order.
+        weights[media_type] = next((each[2:].rstrip(b"0.") for each in options if each[:2] == b"q="), b"1")
+    if weights.get(b"text/event-stream", b"") <= weights.get(b"application/json", b""):
+        return False
+    if method.is_command:
+        raise Problem(Kind.NOT_ACCEPTABLE, f"{method.name} is a command; send Accept: application/json")
+    return True
