@@ -204,7 +204,7 @@ class _Channel(http.HTTPChannel):
 
     def rawDataReceived(self, data: bytes) -> None:
         super().rawDataReceived(data)
-        if len(data) > self.MAX_LENGTH and self.requests and hasattr(self.requests[0], "headers"):
+        if len(data) > self.MAX_LENGTH and self.connection.has_request:
             # twisted.web keeps what follows a body, but looks at its size only when more comes. It would grow for ever.
             super().rawDataReceived(b"")
 
@@ -252,6 +252,11 @@ class HttpConnection(Connection):
             self.end_with(Problem(Kind.BAD_REQUEST, "this isn't valid HTTP/1.1"))
         finally:
             self._is_parsing = False
+
+    @property
+    def has_request(self) -> bool:
+        """Whether a request is complete, so that further bytes must wait."""
+        return self._exchange is not None
 
     def is_busy(self) -> bool:
         return self._wire.is_paused

@@ -251,6 +251,7 @@ def make_front_end(
     elif host.has_installed_reactor:
         # Such a plugin listens on the installed reactor. Under asyncio, that one may never run.
         service = plugin.service(node, machine, config.machine_options)
+    add_api_port(host, machine, config, plugin.name)
     key = f"{plugin.name}_port"
     ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []
     if hasattr(service, "listens_on"):
@@ -259,6 +260,26 @@ def make_front_end(
         check_client_port(config, port_key, *address)
         plain.check(f"{plugin.name}_interface", *address)
     return (service, *ports[0]) if ports else (service, key, None)
+
+
+def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) -> None:
+    """
+    Let `host` serve the machine over HTTP, if `api_port` is on.
+
+    :raises ConfigError: the machine isn't a typed one, or lacks one of `api_parts`.
+    """
+    if config.api_port is None:
+        return
+    from txraft.admin.http.service import host_names
+    from txraft.api.port import can_serve, listen
+
+    if can_serve(machine):
+        names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
+        listen(host, machine, config.rpc_bind_ip, config.api_port, config.api_parts or (), names | {config.interface})
+        host.ports[-1].key = "api_port"
+    elif name != "api":
+        # A plugin of that name has its own key api_port.
+        raise ConfigError("api_port needs a typed state machine, such as state_machine=bank:Bank; set it to off")
 
 
 def reload_effects(
