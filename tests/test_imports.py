@@ -42,6 +42,7 @@ RULES = {
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "client.wire errors frontend sessions.table typed.versions",
+    "api": "errors frontend net.origins sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
     "parts.database.operators": "errors parts.database storage.files storage.snapshot_file typed",
@@ -53,12 +54,11 @@ RULES = {
     "admin": "__version__ compat config core errors interfaces kv.options monitoring net node parts seams sessions "
     "storage testing typed util",
     "admin.cli.client_port": "admin client errors net.addresses typed",
-    "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
     "typed util",
     "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",
     "server.tap": "__version__ config errors server storage.writer util",
-    "server.assembly": "admin config errors frontend interfaces monitoring net node server storage",
+    "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {

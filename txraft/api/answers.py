@@ -20,8 +20,6 @@ LARGE_BYTES = 16 << 10
 """A longer result becomes JSON in slices, between the server's other work."""
 
 SLICE_S = 0.005
-_TAKEN_APART = 3
-"""So many outer levels of a large result are taken apart, even if they have few items."""
 
 Later = Callable[..., None]
 """Takes an exchange, a function and its arguments. See `Turns.add`."""
@@ -79,7 +77,7 @@ def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
     except Exception:
         yield result_as_json(method, outcome)
     else:
-        yield from pieces(result, _TAKEN_APART)
+        yield from pieces(result)
 
 
 class Watch(Answer):
