@@ -27,6 +27,7 @@ from txraft.typed.state_machine import TypedStateMachine
 DATA = pathlib.Path(__file__).parent / "data"
 FILES = pytest.mark.parametrize("path", sorted(DATA.glob("*.json")), ids=lambda path: path.stem)
 START_MS = int(datetime(2026, 3, 29, 0, 59, 30, tzinfo=UTC).timestamp() * 1000)
+FLOOR = (START_MS + 4000) * 1000
 
 
 @dataclass
@@ -65,8 +66,14 @@ def story() -> list[bytes | int | None]:
         *(call(mails.claim, worker) for worker in ("w1", "w2")),
         call(mails.finish_and_claim, 6, 4, "w1"),
         call(schedule.add, "minute", cron="* * * * *", missed="none"),
+        *new_in_version_2(),
         None,
-        call(locks.renew, "two", 1, seconds(20)),
+        *(call(locks.renew, "two", token, seconds(20)) for token in (1, FLOOR + 1)),
+        call(locks.finish_once, "hourly", "a", 3, give_back=True),
+        *(call(locks.once, "hourly", timedelta(hours=1), claim, "host 2") for claim in "abc"),
+        call(locks.finish_once, "hourly", "b", 0),
+        call(mails.cancel, key="4", queue="later"),
+        call(mails.drop, 12, force=True),
         call(locks.release, "two", "b"),
         call(mails.renew, 5, 5, seconds(60)),
         7,
@@ -82,10 +89,30 @@ def story() -> list[bytes | int | None]:
         25,
         *(call(mails.claim, worker) for worker in ("w1", "w2")),
         call(mails.leave, "w2"),
-        call(mails.finish, 4, 6),
+        call(mails.finish, 4, FLOOR + 1),
         300,
         call(schedule.remove, "interval"),
         *(call(schedule.jobs.claim, worker) for worker in ("w1", "w2", "w3")),
+    ]
+
+
+def new_in_version_2() -> list[bytes | int]:
+    """Return steps after which each attribute of version 2 is in use. They end with the floor of a restore."""
+    locks, mails, schedule = Frozen.locks, Frozen.mails, Frozen.schedule
+    return [
+        call(locks.once, "hourly", timedelta(hours=1), "a", "host 1"),
+        call(schedule.add, "single", every=seconds(1), zone="utc", overlap=False),
+        call(Frozen.limit, 100),
+        *(call(mails.put, Mail(to), queue="ahead") for to in "abcd"),
+        *(call(mails.claim_next, worker, seconds(lease_s), "ahead") for worker, lease_s in (("x", 1), ("y", 9))),
+        call(mails.claim_next, "x", seconds(1), "ahead", (7, 6)),
+        call(mails.claim_next, "y", seconds(9), "ahead", (8, 7)),
+        *(call(mails.put, Mail("z"), queue="later", key=str(each), delay=seconds(each)) for each in range(1, 21)),
+        call(mails.cancel, key="20", queue="later"),
+        call(mails.claim, "idle", queue="empty"),
+        2,
+        call(schedule.add, "daily", cron="@daily"),
+        TypedStateMachine(Frozen).floor_entry("restored"),
     ]
 
 
@@ -141,11 +168,9 @@ def test_a_frozen_log_gives_its_outcomes_and_its_state(path: pathlib.Path, start
 
 
 def test_the_newest_snapshot_has_a_value_in_every_attribute() -> None:
-    replica = restored(json.loads(max(DATA.glob("*.json")).read_text())["snapshot"])
+    parts = parts_in(restored(json.loads(max(DATA.glob("*.json")).read_text())["snapshot"]).machine)
     for path in ("locks", "mails", "schedule"):
-        assert [
-            name for name in replica.in_force.parts[path].attributes if not getattr(replica.parts[path], name)
-        ] == []
+        assert [name for name in type(parts[path]).__annotations__ if not getattr(parts[path], name)] == []
 
 
 def test_the_parts_give_no_warning_at_a_start() -> None:

@@ -43,13 +43,6 @@ GOODBYE_S = 3.0
 PASSING = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
 """The errors after which the same call may succeed."""
 
-_renewals = threading.Semaphore(8)
-"""
-Each renewal that is under way needs a connection. Many leases that began together shouldn't open as many.
-
-A renewal waits for its turn only for a short time, since the others may hang at another cluster.
-"""
-
 log = logging.getLogger("txraft.parts")
 
 
@@ -94,27 +87,6 @@ class Lease:
         """Renew it no more. Any thread may call this, and so may a signal handler."""
         if self._renewals is not None:
             self._renewals.stop()
-
-    def renew(self, remote: Remote, end: float | None, command: Callable[..., bool], *arguments: object) -> None:
-        """
-        Try once to renew the lease with this command. This blocks.
-
-        :param end: give up at this share of the lease. None: after the client's timeout.
-        """
-        has_turn = _renewals.acquire(timeout=self.seconds / 10)
-        asked, limit_s = clock(), None if end is None else self.until(end)
-        try:
-            if with_twin(remote, lambda twin: twin.within(limit_s).call(command, *arguments)):
-                self.asked = asked
-            else:
-                self.is_refused = True
-            self.problem = None
-        except Exception as error:
-            # Not only refusals: a new connection reads the certificate's files, for example.
-            self.problem = error
-        finally:
-            if has_turn:
-                _renewals.release()
 
 
 class Timer(Protocol):
