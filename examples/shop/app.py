@@ -1,61 +1,85 @@
 """
-A web shop that is its own cluster. Start it with `uvicorn app:app`, on one machine or on three.
+A web shop that is its own cluster. Start it with `uvicorn app:app`, on one host or on three.
 
-Any copy takes orders. One of them sends each mail, and one of them writes the nightly report.
+Any copy takes orders, and each has a worker for charges, deadlines and refunds. Kill a copy at any time: another one
+repeats its jobs. `touch payments.db.down` makes the payment provider fail.
 """
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
-from fastapi import FastAPI, Request
-from shop import Shop
+import payments
+from fastapi import FastAPI, HTTPException, Request
+from shop import CannotShip, NoSuchOrder, Order, Shop, State
 
 import txraft
+from txraft.parts import Job, Worker
+
+LEASE = timedelta(seconds=float(os.environ.get("LEASE_S", "30")))
+"""How long a job stays with a copy that has died."""
+
+Step = Callable[[txraft.AsyncServer, Job[Order]], Awaitable[None]]
 
 
-async def send_mails(server: txraft.AsyncServer) -> None:
-    async for job in server.part(Shop.mails).work():
+async def charge(server: txraft.AsyncServer, job: Job[Order]) -> None:
+    is_paid = await asyncio.to_thread(payments.charge, f"order {job.payload.number}", job.payload.cents)
+    # If this copy dies here, another one charges again. The key lets the provider take the money only once.
+    await server.call(Shop.charged, job.id, job.token, is_paid)
+
+
+async def expire(server: txraft.AsyncServer, job: Job[Order]) -> None:
+    await server.call(Shop.expire, job.id, job.token)
+
+
+async def refund(server: txraft.AsyncServer, job: Job[Order]) -> None:
+    await asyncio.to_thread(payments.refund, f"order {job.payload.number}")
+    await server.call(Shop.refunded, job.id, job.token)
+
+
+async def work(server: txraft.AsyncServer, worker: Worker[Order], step: Step) -> None:
+    async for job in worker:
         async with job:
-            # If this copy dies here, another one repeats the job. With the id, a mail service can drop the duplicate.
-            print(f"mail {job.id}: {job.payload}", flush=True)
-
-
-async def write_report(server: txraft.AsyncServer) -> list[str]:
-    async with server.part(Shop.locks).hold("report") as lock:
-        orders = await server.call(Shop.unreported)
-        print(f"report: {len(orders)} new orders", flush=True)
-        await server.call(Shop.note_report, len(orders), lock.token)
-    return orders
-
-
-async def report_nightly(server: txraft.AsyncServer) -> None:
-    cron = os.environ.get("REPORT_CRON", "0 3 * * *")
-    await server.call(Shop.schedule.add, "report", cron=cron, zone="Europe/Berlin")
-    async for job in server.part(Shop.schedule).work():
-        async with job:
-            await write_report(server)
+            await step(server, job)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
     async with txraft.serve(os.environ.get("TXRAFT_CONFIG", "raft.conf"), Shop) as server, asyncio.TaskGroup() as group:
-        workers = [group.create_task(work(server)) for work in (send_mails, report_nightly)]
+        workers = []
+        for jobs, step in ((Shop.charges, charge), (Shop.deadlines, expire), (Shop.refunds, refund)):
+            workers.append(server.part(jobs).work(lease=LEASE))
+            group.create_task(work(server, workers[-1], step))
         yield {"server": server}
+        # The group waits for the jobs that are under way.
         for worker in workers:
-            worker.cancel()
+            worker.stop()
 
 
 app = FastAPI(lifespan=lifespan)
 
 
 @app.post("/orders")
-async def order(item: str, request: Request) -> int:
-    return await request.state.server.call(Shop.order, item)
+async def order(request: Request, item: str, cents: int, ship_within_s: int = 86_400) -> int:
+    try:
+        return await request.state.server.call(Shop.order, item, cents, ship_within_s)
+    except ValueError as error:
+        raise HTTPException(422, str(error)) from None
 
 
-@app.post("/report")
-async def report(request: Request) -> list[str]:
-    """Write a report now. The lock keeps it apart from the nightly one."""
-    return await write_report(request.state.server)
+@app.get("/orders/{number}")
+async def state(request: Request, number: int) -> State:
+    try:
+        return await request.state.server.call(Shop.state, number)
+    except NoSuchOrder as error:
+        raise HTTPException(404, str(error)) from None
+
+
+@app.post("/orders/{number}/ship")
+async def ship(request: Request, number: int) -> None:
+    try:
+        await request.state.server.call(Shop.ship, number)
+    except (NoSuchOrder, CannotShip) as error:
+        raise HTTPException(404 if isinstance(error, NoSuchOrder) else 409, str(error)) from None

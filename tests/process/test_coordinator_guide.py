@@ -1,21 +1,16 @@
-"""docs/coordinator.md and examples/shop do what they say, and the dashboard shows the parts."""
+"""docs/coordinator.md does what it says, and the dashboard shows the parts."""
 
 from __future__ import annotations
 
-import json
-import shutil
-import signal
 import sys
 from datetime import timedelta
 
-import httpx
 import pytest
 
 from tests.support.observed import CALM, chromium, make_servers, start_healthy
 from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
-    ROOT,
     TWISTD,
     free_base_port,
     free_ports,
@@ -65,26 +60,6 @@ def test_a_coordinator_without_a_file_is_backed_up_and_restored(tmp_path, stack)
     with connect(Coordinator, f"127.0.0.1:{client}", timeout=DEADLINE_S) as cluster:
         assert cluster.jobs.claim("worker").payload == {"a": [1, b"2"]}
     assert "TOKEN" not in (tmp_path / "output").read_text()
-
-
-def test_the_shop_sends_a_mail_for_each_order_and_reports_it_once(tmp_path, stack):
-    shutil.copytree(ROOT / "examples" / "shop", tmp_path, dirs_exist_ok=True)
-    web, rpc, admin, client = free_ports(4)
-    settings = [f"TXRAFT_RPC_PORT={rpc}", f"TXRAFT_HTTP_SERVER_PORT={admin}", f"TXRAFT_CLIENT_PORT={client}"]
-    line = ["env", *settings, "REPORT_CRON=* * * * * *", sys.executable, "-m", "uvicorn", "app:app", "--port", str(web)]
-    program = stack.enter_context(started(line, tmp_path))
-    output = (tmp_path / "output").read_text
-    wait_until(lambda: "Uvicorn running" in output() or program.poll() is not None, "the shop has started")
-    http = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{web}", trust_env=False, timeout=DEADLINE_S))
-    assert http.post("/orders?item=tea").json() == 1, output()
-    wait_until(lambda: "mail 1: Thank you for ordering tea" in output(), "the mail")
-    wait_until(lambda: "report: 1 new orders" in output(), "the scheduled report")
-    assert http.post("/report").json() == []
-    shown = json.loads(run([*RAFTCTL, "jobs", "--json", "--server", f"127.0.0.1:{admin}"], tmp_path).stdout)
-    assert [*shown["parts"]] == ["mails", "schedule.jobs", "locks", "schedule"]
-    program.send_signal(signal.SIGINT)
-    assert program.wait(DEADLINE_S) in (0, -signal.SIGINT)
-    assert "Traceback" not in output()
 
 
 @pytest.mark.long

@@ -20,7 +20,7 @@ RENAMED = OLD.replace("balances", "cents") + "\n    version = 2\n"
 MIGRATED = RENAMED.replace("from txraft import Machine,", "import bank_v1\nfrom txraft import migration, Machine,") + (
     "\n    @migration\n    def from_1(self, old: bank_v1.Bank) -> None:\n        self.cents = dict(old.balances)\n"
 )
-SHOP = (ROOT / "examples" / "shop" / "shop.py").read_text()
+SHOP = (ROOT / "tests" / "support" / "reporting_shop.py").read_text()
 
 
 def check_config(server, source):

@@ -448,7 +448,7 @@ def test_a_machine_that_is_a_queue_converts_its_own_payloads():
         pass
 
     class Numbers(Jobs[int]):
-        version = 2
+        version = 3
 
         @migration
         def from_version_1(self, old: Texts):
