@@ -329,6 +329,18 @@ class AdminClient:
         """Download the value at a path as JSON. `show` gets the server's progress. Also fails with `Interrupted`."""
         return Deferred.fromCoroutine(self._at_any("/v1/state", {"path": [*path]}, download, show))
 
+    def tables(self) -> Deferred[Answer]:
+        """Fires with the tables of the machine's `Database`. See `Sql.tables`."""
+        return Deferred.fromCoroutine(self._at_any("/v1/sql/tables", {}))
+
+    def select(self, sql: str) -> Deferred[Answer]:
+        """Fires with the rows of a statement that only reads. See `Sql.select`."""
+        return Deferred.fromCoroutine(self._at_any("/v1/sql", {"sql": sql}))
+
+    def repair(self, sql: str) -> Deferred[Answer]:
+        """Change rows, see `Sql.write`. A statement that may have run fails with "outcome_unknown"."""
+        return Deferred.fromCoroutine(self._at_any("/v1/sql/write", {"sql": sql}, is_once=True))
+
     async def _at_any(
         self,
         path: str,

@@ -20,6 +20,7 @@ from txraft.admin.coordination import Coordination
 from txraft.admin.entries import call_in, without_secrets
 from txraft.admin.method_counts import MethodCounts
 from txraft.admin.problems import BadRequest
+from txraft.admin.sql import Sql
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
@@ -91,6 +92,7 @@ class Operations:
         self._certificate_end_s = certificate_end_s
         self.application = Application(node, forker)
         self.coordination = Coordination(node)
+        self.sql = Sql(node)
         self.method_counts = MethodCounts(node)
         self._warnings = warnings
         self._refused_names = refused_names

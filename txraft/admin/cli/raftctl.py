@@ -39,6 +39,8 @@ COMMANDS = {
     "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage"),
     "log": ("txraft.admin.cli.offline", "print the log entries of a stopped server"),
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
+    "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database"),
+    "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file"),
     "lock": ("txraft.admin.cli.lock", "run a command on one machine at a time"),
     "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),

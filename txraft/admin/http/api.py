@@ -316,6 +316,32 @@ ROUTES = (
         schema.StateRange,
     ),
     Route(
+        "/v1/sql/tables",
+        "sql_tables",
+        "List the tables and views of a typed machine's Database." + _ANYWHERE,
+        schema.SqlTables,
+        lambda ops, _: ops.sql.tables(),
+        schema.Fields,
+    ),
+    Route(
+        "/v1/sql",
+        "sql_select",
+        "Run a statement that only reads, within a query's time limit. It sees every write acknowledged before this "
+        "request." + _ANYWHERE,
+        schema.SqlRows,
+        lambda ops, body: ops.sql.select(**body),
+        schema.SqlSelect,
+    ),
+    Route(
+        "/v1/sql/write",
+        "sql_write",
+        "Repair rows with an INSERT, UPDATE or DELETE, in one transaction on all servers. Any server can do this. It "
+        "runs at most once; after outcome_unknown or without a response, a repeated request may run it again.",
+        schema.SqlWritten,
+        lambda ops, body: ops.sql.write(**body),
+        schema.SqlStatement,
+    ),
+    Route(
         "/v1/counts",
         "counts",
         "Return the calls, errors and time of each method of a typed machine, since this server's start.",

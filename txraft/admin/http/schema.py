@@ -147,6 +147,15 @@ class StateRange(StatePath):
     count: Rows = 50
 
 
+class SqlStatement(Fields):
+    sql: Annotated[str, Meta(min_length=1), _about("one statement")]
+
+
+class SqlSelect(SqlStatement):
+    parameters: Annotated[list[int | float | str | None], _about("a value for each ? in the statement")] = []
+    count: Annotated[Rows, _about("the most rows")] = MAX_ROWS
+
+
 class JobsPage(Fields):
     count: Annotated[Rows, _about("the most rows of each list")] = 50
 
@@ -527,6 +536,29 @@ class StatePage(StateValue):
     items: list[StateItem]
     offset: Index
     index: Annotated[Index, _about("the last entry that this state has")]
+
+
+class SqlTable(Fields):
+    name: str
+    type: Literal["table", "view"]
+    columns: list[str]
+    rows: Annotated[int | None, _about("null for a view, and if counting takes too long")]
+    sql: Annotated[str, _about("its CREATE statement")]
+
+
+class SqlTables(Fields):
+    part: Annotated[str | None, _about("the attribute that is the Database; null if the machine has none")]
+    tables: list[SqlTable]
+
+
+class SqlRows(Fields):
+    columns: list[str]
+    rows_json: Annotated[str, _about("an array for each row, as a text of JSON, so that no parser rounds its numbers")]
+    is_cut: Annotated[bool, _about("there are more rows than count, or they are too large for one answer")]
+
+
+class SqlWritten(Fields):
+    changed: Annotated[Index, _about("the number of rows")]
 
 
 class Failure(Fields):

@@ -1,0 +1,110 @@
+"""`raftctl sql` and `export`: look into the `Database` of a typed machine, repair it, or get it as a file."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from collections.abc import Sequence
+
+from txraft.admin.cli import connection, tables
+from txraft.admin.cli.mistakes import WrongUsage
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client import AdminClient, Answer
+from txraft.errors import TxraftError
+
+MAX_CELL = 200
+"""A table shows so many characters of a value. `--json` shows all."""
+
+
+def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Run one SQL statement in the Database of a running cluster, and print its rows. It sees every write that was "
+        "acknowledged before. Without a statement, list the tables."
+    )
+    parser.epilog = """Example: raftctl sql "SELECT * FROM orders WHERE customer = 'ann'" """
+    parser.add_argument("statement", nargs="?", metavar="SQL", help="a SELECT, or EXPLAIN QUERY PLAN")
+    parser.add_argument(
+        "--write",
+        action="store_true",
+        help="repair rows with an INSERT, UPDATE or DELETE. It runs on all servers, at most once, and none of the "
+        "class's code checks it",
+    )
+    connection.add_arguments(parser)
+
+
+def sql(options: argparse.Namespace) -> int:
+    statement = options.statement
+    if statement is not None and not statement.strip():
+        raise WrongUsage("the statement is empty; leave it out to list the tables")
+    if options.write and statement is None:
+        raise WrongUsage('--write needs a statement, such as "UPDATE orders SET amount = 20 WHERE id = 7"')
+    if statement is not None and any("\ud800" <= each <= "\udfff" for each in statement):
+        raise WrongUsage("the statement isn't valid UTF-8; write bytes as a blob, such as x'ff'")
+    return connection.run(options, lambda client, screen: run_statement(client, screen, statement, options.write))
+
+
+async def run_statement(client: AdminClient, screen: Screen, statement: str | None, is_write: bool) -> int:
+    """Run a statement, or list the tables if it is None. Return the exit status."""
+    if statement is None:
+        answer = await client.tables()
+        screen.answer(answer, _tables(answer))
+    elif is_write:
+        answer = await client.repair(statement)
+        screen.answer(answer, [f"Changed {answer['changed']:,} row{'' if answer['changed'] == 1 else 's'}."])
+    else:
+        answer = await client.select(statement)
+        columns, rows = answer["columns"], json.loads(answer["rows_json"])
+        screen.answer({"columns": columns, "rows": rows, "is_cut": answer["is_cut"]}, _rows(columns, rows))
+        if answer["is_cut"]:
+            screen.say(
+                f"The result is cut off after {len(rows):,} rows. Select fewer rows or columns, or use "
+                "`raftctl backup` and `raftctl export`."
+            )
+    return 0
+
+
+def _tables(answer: Answer) -> list[str]:
+    if answer["part"] is None:
+        return ["This cluster's state machine has no Database."]
+    rows = [(each["name"], each["type"], each["rows"], ", ".join(each["columns"])) for each in answer["tables"]]
+    return tables.table(("name", "type", "rows", "columns"), rows)
+
+
+def _rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
+    """Return a table with exact values. `tables.table` alone would round numbers, and group their digits."""
+    texts = [[*map(_cell, row)] for row in rows]
+    for place, column in enumerate(columns):
+        if all(isinstance(row[place], int | float | None) for row in rows):
+            width = max([len(column), *(len(row[place]) for row in texts)])
+            for row in texts:
+                row[place] = row[place].rjust(width)
+    return tables.table([*map(tables.printable, columns)], texts)
+
+
+def _cell(value: object) -> str:
+    text = "NULL" if value is None else str(value)
+    return text if len(text) <= MAX_CELL else f"{text[:MAX_CELL]}..."
+
+
+def add_export_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Write the Database in a backup as an ordinary SQLite file, for reports and other tools. It needs no server "
+        "and no copy of the class. The machine's other attributes and parts aren't in that file."
+    )
+    parser.epilog = "Example: raftctl export monday.backup monday.sqlite"
+    parser.add_argument("backup", metavar="BACKUP", help="a file that `raftctl backup` has saved; it stays unchanged")
+    parser.add_argument("file", type=connection.new_path, metavar="FILE", help="the file to create")
+
+
+def export(options: argparse.Namespace) -> int:
+    from txraft.parts.database import operators
+
+    directory = os.path.dirname(options.file) or os.curdir
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise TxraftError(
+            f"{options.file}: its directory doesn't exist, or you may not write to it; choose another one"
+        )
+    size = operators.export(options.backup, options.file)
+    print(tables.printable(f"{options.file} has the database of {options.backup}: {tables.size(size)}."))
+    return 0

@@ -1,0 +1,88 @@
+"""
+What operators can do with the `Database` of a typed machine: list its tables, read rows, and repair them.
+
+Every server can do all of it. The routes are POST requests, so the monitoring token can use none of them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from txraft.admin.problems import BadRequest, CallUnknown
+from txraft.errors import DatabaseError, OutcomeUnknown
+from txraft.interfaces import IMachineWithParts
+from txraft.node import RaftNode
+
+Answer = dict[str, Any]
+
+
+class Sql:
+    """
+    The database of one server. The coroutines fail like `RaftNode.read`, or with `BadRequest`.
+
+    Only a server with a typed machine imports `txraft.parts`.
+    """
+
+    def __init__(self, node: RaftNode) -> None:
+        self._node = node
+
+    async def tables(self) -> Answer:
+        """Return the `tables` and views, and the database's `part`, which is None if there is no database."""
+        if not IMachineWithParts.providedBy(self._node.machine):
+            return {"part": None, "tables": []}
+        await self._node.read_many(())
+        from txraft.parts.database import operators
+
+        machine = self._node.machine
+        path = operators.database_path(machine)
+        with _refusing():
+            found = operators.tables(machine) if path is not None else []
+        rows = [
+            {"name": each.name, "type": each.kind, "columns": each.columns, "rows": each.rows, "sql": each.sql}
+            for each in found
+        ]
+        return {"part": path, "tables": rows}
+
+    async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> Answer:
+        """Return the `columns` and up to `count` rows of a statement that only reads. See `schema.SqlRows`."""
+        machine = await self._machine()
+        from txraft.parts.database import operators
+        from txraft.typed.json_values import dumps
+
+        with _refusing():
+            found = operators.select(machine, sql, tuple(parameters), count)
+        return {"columns": found.columns, "rows_json": dumps(found.rows).decode(), "is_cut": found.is_cut}
+
+    async def write(self, sql: str) -> Answer:
+        """
+        Run an INSERT, UPDATE or DELETE on all servers, at most once. Return how many rows it has `changed`.
+
+        Also fails with `CallUnknown`, and like `RaftNode.propose`.
+        """
+        machine = await self._machine()
+        from txraft.parts.database import operators
+
+        with _refusing():
+            try:
+                outcome: Any = await self._node.propose(operators.repair_entry(machine, sql))
+            except OutcomeUnknown as error:
+                raise CallUnknown(error) from None
+            return {"changed": operators.repaired(outcome)}
+
+    async def _machine(self) -> object:
+        """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
+        if not IMachineWithParts.providedBy(self._node.machine):
+            raise BadRequest("this cluster's state machine has no Database; see docs/database.md")
+        await self._node.read_many(())
+        return self._node.machine
+
+
+@contextlib.contextmanager
+def _refusing() -> Iterator[None]:
+    """A statement that fails has changed nothing, and would fail on each server."""
+    try:
+        yield
+    except DatabaseError as error:
+        raise BadRequest(str(error)) from None
