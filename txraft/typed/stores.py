@@ -23,6 +23,7 @@ from msgspec import inspect as kinds
 from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.fingerprint import Code, code_of, with_libraries
 from txraft.typed.encoding import parts_of
+from txraft.typed.generics import class_of
 from txraft.typed.machine import NEW_STORE, OF_ENTRY, OWN_PARTS, Machine, has_store, make
 from txraft.typed.parts import Part, layout_of, parts_in
 from txraft.typed.transactions import Nested, Undo
@@ -260,10 +261,7 @@ def _is_mutable(kind: Any) -> bool:
     if isinstance(kind, kinds.StructType):
         return not kind.cls.__struct_config__.frozen
     if isinstance(kind, kinds.DataclassType):
-        cls = getattr(kind.cls, "__origin__", kind.cls)
-        # The other way to be frozen is that of attrs.
-        is_frozen = getattr(getattr(cls, "__dataclass_params__", None), "frozen", False)
-        return not is_frozen and cls.__setattr__.__name__ != "_frozen_setattrs"
+        return not getattr(getattr(class_of(kind.cls), "__dataclass_params__", None), "frozen", False)
     return isinstance(kind, _MUTABLE)
 
 

@@ -208,6 +208,8 @@ def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: boo
             + (". If the part is one of txraft's, upgrade txraft" if owner else "")
         )
     changes = [*_changes(in_force, own)]
+    # A higher version wouldn't help for other tables.
+    may_differ |= not all(is_compatible for _, is_compatible in _changes_of_store(in_force.constants, own.constants))
     if new == old and changes and not may_differ:
         advice = (
             f"Raise the `version` of its class or of {owner}" if owner else f"Write `version = {old + 1}` in the class"

@@ -14,6 +14,7 @@ import datetime as dt
 import enum
 import functools
 import itertools
+import weakref
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -80,7 +81,7 @@ class Connection:
         self.checked: dict[str, Statement] = {}
         self._verb = self._refusal = ""
         self._dates: apsw.Connection | None = None
-        self._files = _Files(_Main(pages, self._on_reading))
+        self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)))
         try:
             self.raw = apsw.Connection("database", vfs=self._files.name, statementcachesize=MAX_STATEMENTS)
             self._cursor = self.raw.cursor()
@@ -88,6 +89,10 @@ class Connection:
         except Exception as error:
             raise self._failure(error) from error
         self._define_functions()
+
+    def _weakly(self, method: Callable[..., Any], *arguments: Any) -> Callable[..., Any]:
+        """Return a callback for apsw. The garbage collector can't see these, so they must not keep this object."""
+        return functools.partial(method, weakref.proxy(self), *arguments)
 
     def _configure(self) -> None:
         raw = self.raw
@@ -103,9 +108,9 @@ class Connection:
         settings += " secure_delete=ON cache_spill=OFF" if is_exact else " secure_delete=OFF"
         for setting in [*settings.split(), f"cache_size=-{CACHE_KIB}"]:
             raw.execute(f"PRAGMA {setting}").fetchall()
-        raw.authorizer = self._authorize
+        raw.authorizer = self._weakly(Connection._authorize)
         raw.convert_binding = _bound
-        raw.set_progress_handler(lambda: self.is_late(), STEPS)
+        raw.set_progress_handler(self._weakly(lambda connection: connection.is_late()), STEPS)
 
     def close(self) -> None:
         """Close the connection. An open transaction is lost, so the pages are useless then."""
@@ -208,8 +213,8 @@ class Connection:
         return found[0]
 
     def _authorize(self, action: int, first: str | None, second: str | None, database: str | None, _: object) -> int:
-        # Only `check` asks. SQLite carries out ALTER TABLE with functions and tables of its own.
-        if self._verb in ("", "alter"):
+        # Only `check` asks. SQLite carries out ALTER and DROP with functions and tables of its own.
+        if self._verb in ("", "alter", "drop"):
             return apsw.SQLITE_OK
         why, name = "", lower(first or "")
         if action == apsw.SQLITE_FUNCTION and lower(second or "") in _REFUSED:
@@ -218,7 +223,7 @@ class Connection:
             why = "virtual tables are not supported; use an ordinary table"
         elif database == "temp" and action in (*_WRITES, apsw.SQLITE_CREATE_TEMP_TRIGGER):
             why = "temporary objects are in no snapshot; leave TEMP out"
-        elif action == apsw.SQLITE_READ and name.startswith(("pragma_", "sqlite_temp_")) and self._verb != "drop":
+        elif action == apsw.SQLITE_READ and name.startswith(("pragma_", "sqlite_temp_")):
             why = f"{first} can differ between servers; read sqlite_schema"
         elif action in _WRITES and name == "sqlite_sequence" and self._verb in _ROWS:
             why = "only SQLite may change sqlite_sequence; insert a row with the id that you want"
@@ -258,17 +263,21 @@ class Connection:
     def _define_functions(self) -> None:
         """Replace functions. Unlike a check of the text, this also covers defaults, triggers and views."""
         define: Any = self.raw.create_scalar_function
-        define("random", lambda: self._machine.random.getrandbits(64) - (1 << 63), 0)
-        define("randomblob", self._random_blob, 1)
+        define("random", self._weakly(Connection._random), 0)
+        define("randomblob", self._weakly(Connection._random_blob), 1)
         for name, pattern in _NOW.items():
-            define(name, functools.partial(self._now, pattern), 0)
+            define(name, self._weakly(Connection._now, pattern), 0)
         for name in _DATES:
-            define(name, functools.partial(self._date, name), 2 if name == "timediff" else -1, deterministic=True)
+            define(name, self._weakly(Connection._date, name), 2 if name == "timediff" else -1, deterministic=True)
         for name in _REFUSED:
             define(name, functools.partial(_refuse, name))
 
     def _now(self, pattern: str) -> str:
         return str(self._machine.now.astimezone(dt.UTC).strftime(pattern))
+
+    def _random(self) -> int:
+        # Like SQLite's, it never gives the one number for which abs() fails.
+        return int(self._machine.random.randrange(1 - (1 << 63), 1 << 63))
 
     def _random_blob(self, length: Any) -> bytes:
         if not isinstance(length, int) or length > MAX_VALUE_BYTES:
