@@ -498,11 +498,13 @@ def test_a_truncated_snapshot_changes_nothing(log, kept):
 
 def test_files_go_with_the_state_that_they_belong_to(tmp_path):
     gc.collect()
-    before, log = {*pages.descriptors}, on_disk(Shop, tmp_path)
-    log.replica.restore(log.replica.snapshot())
+    before, replica, chunks = {*pages.descriptors}, TypedStateMachine(Open), Log(Open).replica.snapshot()
+    replica.txraft_files.keep_in(str(tmp_path))
+    replica.restore(chunks)
+    replica.restore(chunks)
     assert (len(pages.descriptors - before), [*tmp_path.iterdir()]) == (1, [])
-    connection = weakref.ref(log.replica.transactions.store.connection)
-    del log
+    connection = weakref.ref(replica.transactions.store.connection)
+    del replica
     gc.collect()
     assert (pages.descriptors - before, connection()) == (set(), None)
 

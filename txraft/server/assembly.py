@@ -40,6 +40,7 @@ from txraft.node.forking import Forker
 from txraft.node.identity import restored_alone
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
+from txraft.server.machine_files import HoldingForker, MachineFiles, files_of
 from txraft.server.open_files import Peers
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
@@ -126,6 +127,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (http_port, "http_server_port"),
         *((port, key) for port, _, key in manholes),
         *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
+        ((files := files_of(machine)) and MachineFiles(files, config.data_dir, node, reactor), "data_dir"),
         (node, "data_dir"),
         (DeathWatch(node, config.data_dir), "data_dir"),
         (Monitor(operations.health, operations.history, reactor), "data_dir"),
@@ -441,6 +443,8 @@ def make_node(
         WriterThread(reactor, max_wait_s=max_wait_s),
         WriterThread(reactor, "txraft-snapshots"),
     )
+    silence_s, files = config.snapshot_child_timeout / 1000, files_of(machine)
+    forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
     node = RaftNode(
         settings=node_settings(config),
         log_store=make_store(config, log_writer, snapshot_writer, machine_id),
@@ -449,7 +453,7 @@ def make_node(
         clock=reactor,
         rng=random.Random(),
         wall_ms=lambda: time.time_ns() // 1_000_000,
-        forker=Forker(reactor, config.snapshot_child_timeout / 1000) if hasattr(os, "fork") else None,
+        forker=forker if hasattr(os, "fork") else None,
     )
     # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])

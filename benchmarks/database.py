@@ -1,0 +1,212 @@
+"""
+Measures a `Database` in a real cluster of three servers: python benchmarks/database.py [--mib 1024] [--only PART]
+
+`rates` compares writes with those of the same machine on a dict, in alternating rounds. `size` fills the database and
+measures memory, elections, a snapshot, a new member's catch-up and restarts. It needs disk space for about 20 times the
+size, in the current directory.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import pathlib
+import re
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+
+from servers import Server, cluster, free_ports, launch
+
+from txraft import Machine, command, query
+from txraft.client import AsyncClient, connect
+from txraft.parts import Database
+
+NOTE = "x" * 150
+BATCH = 50
+RAFTCTL = (sys.executable, "-c", "import sys; from txraft.admin.cli.raftctl import main; sys.exit(main())")
+
+
+class Rows(Machine):
+    db: Database = Database("""
+        CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, amount INTEGER CHECK (amount > 0), note TEXT);
+        CREATE INDEX by_customer ON orders (customer);
+    """)
+
+    @command
+    def order(self, customer: str, amount: int) -> int:
+        [(id,)] = self.db.execute("INSERT INTO orders VALUES (NULL, ?, ?, NULL) RETURNING id", (customer, amount))
+        return id
+
+    @command
+    def load(self, rows: list[tuple[str, int, str]]) -> None:
+        self.db.executemany("INSERT INTO orders VALUES (NULL, ?, ?, ?)", rows)
+
+    @query
+    def mib(self) -> float:
+        return self.db.metrics()["bytes"] / 2**20
+
+
+class Dicts(Machine):
+    orders: dict[int, tuple[str, int]]
+    by_customer: dict[str, list[int]]
+
+    @command
+    def order(self, customer: str, amount: int) -> int:
+        id = len(self.orders) + 1
+        self.orders[id] = customer, amount
+        self.by_customer.setdefault(customer, []).append(id)
+        return id
+
+
+def addresses(servers: list[Server]) -> str:
+    return ",".join(f"127.0.0.1:{server.port}" for server in servers)
+
+
+def start(machine: type[Machine]) -> contextlib.AbstractContextManager[list[Server]]:
+    return cluster(3, f"state_machine=database:{machine.__name__}", "client_port", has_admin=True)
+
+
+# -- rates
+
+
+async def rate(machine: type[Rows | Dicts], servers: list[Server], count: int, in_flight: int) -> tuple[float, float]:
+    """Return the writes per second, and the microseconds of processor time that a server needs for one."""
+    numbers = iter(range(count))
+    async with AsyncClient(machine, addresses(servers), timeout=60) as client:
+
+        async def write() -> None:
+            for number in numbers:
+                await client.call(machine.order, f"customer {number % 1000}", 20)
+
+        await client.call(machine.order, "first", 1)
+        began, cpu_s = time.perf_counter(), sum(server.cpu_s for server in servers)
+        await asyncio.gather(*(write() for _ in range(in_flight)))
+        seconds, cpu_s = time.perf_counter() - began, sum(server.cpu_s for server in servers) - cpu_s
+    return count / seconds, cpu_s / len(servers) / count * 1e6
+
+
+def measure_rates(rounds: int) -> None:
+    with start(Rows) as rows, start(Dicts) as dicts:
+        for in_flight, count, aim in [(1, 1000, 0.9), (256, 30_000, 0.5)]:
+            pairs = [
+                [asyncio.run(rate(*side, count, in_flight)) for side in ((Rows, rows), (Dicts, dicts))]
+                for _ in range(rounds)
+            ]
+            share = statistics.median(ours[0] / theirs[0] for ours, theirs in pairs)
+            sides = [[statistics.median(each) for each in zip(*side, strict=True)] for side in zip(*pairs, strict=True)]
+            texts = [f"{per_second:.0f} a second, {cpu_us:.0f} µs a server" for per_second, cpu_us in sides]
+            print(f"{in_flight} in flight: {share:.2f} of a dict (aim {aim}); rows: {texts[0]}; dict: {texts[1]}")
+
+
+# -- size
+
+
+def raftctl(server: Server, *words: str) -> str:
+    arguments = [*RAFTCTL, *words, "--server", f"127.0.0.1:{server.admin_port}", "--timeout", "300"]
+    return subprocess.run(arguments, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def peak_mib(server: Server) -> float:
+    status = pathlib.Path(f"/proc/{server.process.pid}/status").read_text()
+    return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
+
+
+@contextlib.contextmanager
+def phase(name: str, servers: list[Server]) -> Iterator[None]:
+    """Print the time of the body, the elections in it, the longest wait of a steady writer, and the peak memory."""
+    term, waits, is_over = json.loads(raftctl(servers[0], "status", "--json"))["term"], [0.0], threading.Event()
+
+    def write() -> None:
+        with connect(Rows, addresses(servers), 300) as client:
+            while not is_over.wait(0.005):
+                began = time.monotonic()
+                client.order("steady", 1)
+                waits.append(time.monotonic() - began)
+
+    thread, began = threading.Thread(target=write, daemon=True), time.monotonic()
+    thread.start()
+    try:
+        yield
+    finally:
+        seconds = time.monotonic() - began
+        is_over.set()
+    thread.join()
+    elections = json.loads(raftctl(servers[0], "status", "--json"))["term"] - term
+    memory = f"{max(map(peak_mib, servers)):.0f} MiB at most"
+    print(f"{name}: {seconds:.1f} s, {elections} elections, longest write {max(waits) * 1000:.0f} ms, {memory}")
+
+
+def fill(servers: list[Server], mib: int) -> None:
+    """All rows go through the log. Their customers are spread over the index."""
+    number = 0
+
+    async def load() -> None:
+        nonlocal number
+        async with AsyncClient(Rows, addresses(servers), timeout=300) as client:
+            while await client.call(Rows.mib) < mib:
+                batches = [range(first, first + BATCH) for first in range(number, number + 8 * BATCH, BATCH)]
+                number += 8 * BATCH
+                rows = [[(f"customer {each * 7919 % 100_003}", 20, NOTE) for each in batch] for batch in batches]
+                await asyncio.gather(*(client.call(Rows.load, each) for each in rows))
+
+    asyncio.run(load())
+    print(f"{number} rows in {mib} MiB")
+
+
+def restart(server: Server, is_killed: bool) -> None:
+    server.process.kill() if is_killed else server.process.terminate()
+    server.process.wait()
+    began, server.process = time.monotonic(), launch(server.directory)
+    with connect(Rows, addresses([server]), 300) as client:
+        client.mib()
+    # A client may have gone on to the leader.
+    while (status := json.loads(raftctl(server, "status", "--json")))["applied_index"] < max(1, status["commit_index"]):
+        time.sleep(0.1)
+    how = "kill -9" if is_killed else "a clean stop"
+    print(f"restart after {how}: {time.monotonic() - began:.1f} s, {peak_mib(server):.0f} MiB at most")
+
+
+def add_member(servers: list[Server]) -> None:
+    port, rpc_port = free_ports(2)
+    directory = servers[0].directory.with_name(str(port))
+    directory.mkdir()
+    lines = ["state_machine=database:Rows", "interface=127.0.0.1", f"client_port={port}", f"rpc_port={rpc_port}"]
+    (directory / "raft.conf").write_text("\n".join([*lines, f"server_id=127.0.0.1:{rpc_port}", "http_server_port=off"]))
+    servers.append(Server(port, directory, launch(directory)))
+    while "listen" not in (directory / "output").read_text() and servers[-1].process.poll() is None:
+        time.sleep(0.1)
+    with phase("a new member's catch-up", servers):
+        raftctl(servers[0], "add", f"127.0.0.1:{rpc_port}")
+
+
+def measure_size(mib: int) -> None:
+    with start(Rows) as servers:
+        with connect(Rows, addresses(servers), 60) as client:
+            client.order("first", 1)
+        with phase("the load", servers):
+            fill(servers, mib)
+        restart(servers[1], is_killed=True)
+        with phase("a snapshot", servers):
+            raftctl(servers[0], "snapshot")
+        with phase("a comparison", servers):
+            raftctl(servers[0], "check")
+        restart(servers[1], is_killed=False)
+        add_member(servers)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mib", type=int, default=1024, help="size of the database (default: 1024)")
+    parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for each rate (default: 5)")
+    parser.add_argument("--only", choices=["rates", "size"])
+    options = parser.parse_args()
+    if options.only != "size":
+        measure_rates(options.rounds)
+    if options.only != "rates":
+        measure_size(options.mib)
