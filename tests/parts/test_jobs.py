@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import random
 import sys
 from collections.abc import Callable
+from dataclasses import astuple
 from datetime import timedelta
 
 import pytest
 
 from tests.support.lone_parts import seconds, spend, state_of
-from txraft.parts import Claimed, Coordinator, Failed, Jobs, QueueFull, QueueInfo, Totals
-from txraft.typed.calls import encode_call
+from txraft import Machine
+from txraft.parts import Claimed, Coordinator, Failed, JobInfo, JobLost, Jobs, QueueFull, QueueInfo, Totals, on_failed
+from txraft.typed import hooks
+from txraft.typed.calls import encode_call, encode_result, signature_of
+from txraft.typed.machine import attributes_of
+from txraft.typed.transactions import Undo
 
 
 def run(jobs: Jobs, error: str | None = None, queue: str = "") -> object:
@@ -252,6 +258,7 @@ def cost_with(size: int) -> tuple[int, int]:
             elif worker == "fails":
                 jobs.fail(job.id, job.token, "oops")
         jobs.leave("leaves")
+        jobs.cancel(jobs.put(0))
         jobs.wake_at(), jobs.turn("idle"), jobs.overview(), jobs.totals(), jobs.failed()
 
     lines = lines_of(work)
@@ -298,6 +305,12 @@ def test_renewals_and_finished_jobs_leave_no_timers() -> None:
         (lambda jobs: jobs.set_limits(0), "max_jobs is 0; use 1 to"),
         (lambda jobs: jobs.set_limits(5, -1), "max_failed is -1"),
         (lambda jobs: jobs.failed(limit=10**9), "limit is 1000000000; use 0 to 1000"),
+        (lambda jobs: jobs.cancel(), "pass either the id of a job, or its key"),
+        (lambda jobs: jobs.cancel(1, key="k"), "pass either the id of a job, or its key"),
+        (lambda jobs: jobs.cancel("k"), "id is 'k'; use the number that put has returned, or write key="),
+        (lambda jobs: jobs.cancel(key=7), "key is 7; use a text"),
+        (lambda jobs: jobs.listing(state="ready"), "state is 'ready'; use 'waiting'"),
+        (lambda jobs: jobs.listing(limit=-1), "limit is -1"),
         (lambda jobs: Jobs(max_jobs=0), "max_jobs is 0"),
     ],
 )
@@ -309,3 +322,251 @@ def test_a_wrong_argument_is_named_and_changes_nothing(call: Callable[[Jobs], ob
     with pytest.raises((ValueError, TypeError), match=text):
         call(jobs)
     assert state_of(jobs) == state
+
+
+# -- prefetched jobs
+
+
+def prefetch(jobs: Jobs, worker: str = "ann") -> Claimed | None:
+    """Do the first job, and return the one that comes with its finish."""
+    first = jobs.claim(worker)
+    return jobs.finish_and_claim(first.id, first.token, worker)[1]
+
+
+def test_the_first_lost_lease_of_a_prefetched_job_is_no_attempt_and_the_next_one_is() -> None:
+    jobs = Jobs()
+    jobs.put("first")
+    jobs.put("poison", attempts=1)
+    jobs.put("other", queue="q")
+    assert prefetch(jobs).payload == "poison"
+    spend(jobs, 30)
+    assert [(each.state, each.attempt) for each in jobs.listing("")] == [("waiting", 0)]
+    other = jobs.claim("bob", queue="q")
+    assert jobs.finish_and_claim(other.id, other.token, "bob") == (True, None)
+    assert jobs.turn("bob") == 0
+    assert jobs.claim("bob").attempt == 1
+    spend(jobs, 30)
+    assert [each.payload for each in jobs.failed()] == ["poison"]
+
+
+def test_a_prefetched_job_has_begun_once_it_is_renewed() -> None:
+    jobs = Jobs()
+    for payload in "ab":
+        jobs.put(payload, attempts=1)
+    job = prefetch(jobs)
+    jobs.renew(job.id, job.token)
+    spend(jobs, 30)
+    assert [each.payload for each in jobs.failed()] == ["b"]
+
+
+def test_a_claim_says_how_many_attempts_its_job_has() -> None:
+    jobs = Jobs()
+    jobs.put("a", attempts=3)
+    jobs.put("b", attempts=1)
+    assert jobs.claim_next("w", with_payload=False) == (True, 3, None)
+    assert jobs.claim_next("w") == (True, 3, Claimed(1, 1, "a", 1))
+    assert jobs.claim_next("w", done=(1, 1)) == (True, 1, Claimed(2, 2, "b", 1))
+    assert [jobs.claim_next("w", done=(2, 2)) for _ in range(2)] == [(True, 0, None), (False, 0, None)]
+
+
+# -- complete
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_job_is_completed_once_and_only_by_its_worker(version: int) -> None:
+    jobs = Jobs()
+    jobs.version = version
+    jobs.put("a", key="k")
+    jobs.claim("slow")
+    spend(jobs, 30)
+    jobs.claim("next")
+    state = state_of(jobs)
+    with pytest.raises(JobLost, match="the token 1 doesn't have job 1"):
+        jobs.complete(1, 1)
+    assert state_of(jobs) == state
+    assert jobs.complete(1, 2) == "a"
+    with pytest.raises(JobLost):
+        jobs.complete(1, 2)
+    jobs.check()
+    assert (jobs.totals(), jobs.put("b", key="k")) == (Totals(put=1, finished=1, failed=0, queues=0), 2)
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda jobs: jobs.renew(1, 1) and jobs.finish(1, 1),
+        lambda jobs: jobs.finish_and_claim(1, 1, "w") == (True, None),
+        lambda jobs: not jobs.fail(1, 1, "after the command"),
+        lambda jobs: not jobs.leave("w"),
+        lambda jobs: not jobs.leave("w", error="unreadable"),
+        lambda jobs: not jobs.claim("w"),
+        lambda jobs: not spend(jobs, 30),
+    ],
+)
+def test_nothing_that_the_worker_does_then_brings_a_completed_job_back(end: Callable[[Jobs], bool]) -> None:
+    jobs = Jobs()
+    jobs.put("a")
+    jobs.claim("w")
+    jobs.complete(1, 1)
+    assert jobs.job_of("w") is None
+    assert end(jobs)
+    jobs.check()
+    assert (jobs._runs, jobs.listing(), jobs.totals().finished, jobs.totals().failed) == ({}, [], 1, 0)
+
+
+# -- cancel, drop and listing
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(version: int) -> None:
+    jobs = Jobs(max_jobs=30)
+    jobs.version = version
+    jobs.put("fails", attempts=1)
+    run(jobs, "oops")
+    for number in range(2, 32):
+        jobs.put(number, key=str(number))
+    jobs.claim("w")
+    assert not any([jobs.cancel(1), jobs.cancel(2), jobs.cancel(key="2"), jobs.cancel(99)])
+    assert [jobs.cancel(5), jobs.cancel(5), jobs.cancel(key="4", queue="q"), jobs.cancel(key="4")] == [1, 0, 0, 1]
+    jobs.check()
+    assert jobs.overview() == [QueueInfo("", waiting=27, ready=27, running=1, failed=1, due=timedelta())]
+    assert bool(jobs._cancelled) == (version == 2), "version 1 has no such attribute in its snapshots"
+    assert [jobs.put("again", key="4"), jobs.put("fits")] == [32, 33]
+    assert [run(jobs) for _ in range(3)] == [3, 6, 7]
+
+
+def test_cancelled_jobs_leave_neither_a_timer_nor_a_growing_heap() -> None:
+    jobs = Jobs()
+    first, last = jobs.put("first", delay=seconds(1)), jobs.put("last", delay=seconds(5))
+    for _ in range(100):
+        jobs.cancel(jobs.put("deadline", delay=seconds(60)))
+    assert len(jobs._queues[""].waiting) == 2
+    jobs.cancel(first)
+    assert jobs.wake_at() == seconds(5)
+    jobs.cancel(last)
+    assert (jobs.wake_at(), jobs.overview()) == (None, [])
+
+
+def test_any_job_is_listed_and_dropped_with_force() -> None:
+    jobs = Jobs()
+    jobs.put("half \ud83d", attempts=1)
+    run(jobs, "no \udc80")
+    jobs.put(b"x" * 100_000, queue="q", key="k")
+    jobs.claim("ann", queue="q")
+    jobs.put({"n": 10**5000, "claimed": Claimed(1, 1, "y" * 9999, 1)}, delay=seconds(5))
+    failed, running, waiting = jobs.listing()
+    assert failed == JobInfo(1, "", "failed", "half \\ud83d", None, 1, 1, None, None, "no \\udc80", jobs.now)
+    assert running == JobInfo(2, "q", "running", "b'" + "x" * 498 + "...", "k", 1, 10, None, "ann", None, None)
+    assert (waiting.due, waiting.payload[:50]) == (seconds(5), "{'claimed': Claimed(id=1, token=1, payload='yyyyyy")
+    assert encode_result(signature_of(Jobs.listing), jobs.listing()).startswith(b"=")
+    assert [jobs.listing("q"), jobs.listing(state="failed"), jobs.listing(limit=1, after=2), jobs.listing("none")] == [
+        *([running], [failed], [waiting], [])
+    ]
+    assert [jobs.drop(2), jobs.drop(3)] == [False, False]
+    assert [jobs.drop(each, force=True) for each in (1, 2, 3, 3)] == [True, True, True, False]
+    jobs.check()
+    assert (jobs.finish(2, 2), jobs.overview(), jobs.wake_at()) == (False, [], None)
+
+
+# -- idle workers
+
+
+def test_the_queue_of_dead_workers_ends_and_one_live_worker_keeps_its_own() -> None:
+    jobs = Jobs()
+    for worker, queue in (("dead", "gone"), ("second", "kept"), ("first", "kept"), ("dead too", "kept")):
+        jobs.claim(worker, queue=queue)
+    spend(jobs, 49)
+    assert (jobs.turn("first", "kept"), jobs.wake_at()) == (None, seconds(50))
+    spend(jobs, 1)
+    assert [jobs.turn(worker, "kept") for worker in ("first", "second")] == [1, 2]
+    jobs.claim("first", queue="kept")
+    assert jobs.turn("second", "kept") is None
+    spend(jobs, 10)
+    assert [each.name for each in jobs.overview()] == ["kept"]
+    spend(jobs, 60)
+    assert (jobs.overview(), jobs.wake_at(), jobs._quiet) == ([], None, {})
+
+
+def test_queues_that_version_1_has_left_behind_end_too() -> None:
+    jobs = Jobs()
+    jobs.version = 1
+    jobs.claim("dead", queue="gone")
+    spend(jobs, 1000)
+    assert (len(jobs.overview()), jobs.wake_at()) == (1, None)
+    jobs.version = 2
+    jobs.put("a")
+    spend(jobs, 0)
+    spend(jobs, 60)
+    assert [each.name for each in jobs.overview()] == [""]
+
+
+# -- rollback
+
+
+class Shop(Machine):
+    jobs: Jobs[int] = Jobs(max_failed=3)
+
+    @on_failed("jobs")
+    def use_the_part_and_maybe_raise(self, job: Failed[int]) -> None:
+        self.jobs.put(0, queue="hook")
+        self.jobs.drop(job.id + 1, force=True)
+        if job.id % 3 == 0:
+            raise ValueError("as planned")
+
+
+def random_step(jobs: Jobs, rng: random.Random) -> None:
+    queue, worker = rng.choice(["", "", "q", "hook", "rare"]), rng.choice(["ann", "bob", "cleo", "dan"])
+    job_id, token = rng.choice([*((each, run.token) for each, run in jobs._runs.items()), (0, 0)])
+    any_id, key, delay = rng.choice([0, *jobs._jobs]), rng.choice([None, *"abcdefgh"]), seconds(rng.randrange(3) ** 5)
+    steps = [
+        *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 2))] * 7,
+        *[lambda: jobs.claim(worker, seconds(2), queue)] * 3,
+        *[lambda: jobs.claim_next(worker, seconds(2), queue, (job_id, token))] * 2,
+        *[lambda: jobs.fail(job_id, token, "oops")] * 2,
+        lambda: rng.choice([jobs.finish, jobs.renew, jobs.complete])(job_id, token),
+        lambda: jobs.leave(worker, queue, rng.choice([None, "unreadable"])),
+        lambda: jobs.cancel(any_id) if key is None else jobs.cancel(key=key, queue=queue),
+        lambda: jobs.retry(any_id) if key is None else jobs.drop(any_id, force=key < "c"),
+        lambda: rng.choice([jobs.retry_all, jobs.drop_all])(queue),
+        lambda: jobs.set_limits(None, rng.randrange(6)),
+        lambda: spend(jobs, rng.choice([1, 1, 2, 30, 55])),
+    ]
+    with contextlib.suppress(JobLost):
+        rng.choice(steps)()
+    jobs.check()
+
+
+@pytest.mark.parametrize(("seed", "version"), [(1, 2), (2, 2), (3, 1)])
+def test_a_rollback_restores_the_state_with_its_order(seed: int, version: int, monkeypatch) -> None:
+    def exact_state() -> str:
+        state = {name: getattr(jobs, name) for name in attributes_of(Jobs)}
+        return repr({name: sorted(value) if isinstance(value, set) else value for name, value in state.items()})
+
+    monkeypatch.setattr(hooks, "_report", lambda *_: None)
+    rng, shop, used = random.Random(seed), Shop(), set()
+    jobs, undo = shop.jobs, Undo([vars(shop), vars(shop.jobs)])
+    vars(jobs).update(version=version, _txraft_undo=undo)
+    shop.elapsed = timedelta()
+    for _ in range(300):
+        for _ in range(2):
+            random_step(jobs, rng)
+        before, savepoint = exact_state(), undo.begin()
+        for _ in range(rng.choice([1, 2, 12])):
+            random_step(jobs, rng)
+            used |= {name for name in ("_prefetched", "_singles", "_cancelled", "_quiet") if getattr(jobs, name)}
+        undo.rollback(savepoint)
+        assert exact_state() == before
+    assert len(used) == (4 if version == 2 else 0)
+
+
+def test_a_rollback_in_a_long_queue_is_quick_and_keeps_each_order_that_counts() -> None:
+    jobs = Jobs()
+    undo = vars(jobs)["_txraft_undo"] = Undo([vars(jobs)])
+    for number in range(2500):
+        jobs.put(number, key=str(number), attempts=1)
+    for _ in range(1200):
+        jobs.fail(*astuple(jobs.claim("w"))[:2], "oops")
+    before, savepoint = state_of(jobs), undo.begin()
+    jobs.cancel(1300), jobs.drop(7), jobs.retry(5), jobs.finish(*astuple(jobs.claim("w"))[:2]), jobs.retry_all()
+    assert lines_of(lambda: undo.rollback(savepoint)) < 100 * 1200
+    assert (state_of(jobs), [*jobs._queues[""].failed]) == (before, [*range(1, 1201)])

@@ -566,6 +566,9 @@ class TypedStateMachine:
         self.parts = {path: self._objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
             self.parts[path].version = schema.version
+            if hasattr(self.parts[path], "_txraft_inactive"):
+                inactive = self._own[path].attributes.keys() - schema.attributes
+                vars(self.parts[path])["_txraft_inactive"] = frozenset(inactive)
         self._waking = [self.parts[path] for path in waking_order(self._schemas) if self._schemas[path].wakes]
         self._follow_calls(now)
         self._follow_store()

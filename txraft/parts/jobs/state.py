@@ -246,6 +246,8 @@ class Jobs(Machine, Generic[T]):
     _has_roll_calls: bool  # False while there may be queues of version 1 that lack their timer.
     _skipped_ids: int
 
+    _txraft_inactive = frozenset[str]()  # The engine says here which attributes the active version lacks.
+
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
         # A subclass may have other defaults.
         self.set_limits(self.max_jobs if max_jobs is None else max_jobs, max_failed)
@@ -436,7 +438,7 @@ class Jobs(Machine, Generic[T]):
         if not self._is_valid(id, token) or id not in self._jobs:
             raise JobLost(f"the token {token} doesn't have job {id}: its lease has ended, or the job has")
         payload = self._finish(id)
-        if self.version < 2:
+        if not self._has_version_2:
             self._end_lease(id)
         # A rollback brings the job back, so the caller must not change the original.
         return copy.deepcopy(payload) if self._txraft_undo.depth else payload
@@ -453,7 +455,7 @@ class Jobs(Machine, Generic[T]):
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
-        if self.version < 2 or self._job_id_of(worker) is not None:
+        if not self._has_version_2 or self._job_id_of(worker) is not None:
             return is_finished, self.claim(worker, lease, queue)
         if self._first_due(queue) in self._singles:
             self._list_as_idle(worker, queue)
@@ -634,7 +636,7 @@ class Jobs(Machine, Generic[T]):
     # -- the engine calls these
 
     def wake_at(self) -> timedelta | None:
-        if not self._has_roll_calls and self._queues and self.version >= 2:
+        if not self._has_roll_calls and self._queues and self._has_version_2:
             return self.elapsed
         return min([each[0][0] for each in (self._ends, self._alarms) if each], default=None)
 
@@ -644,14 +646,14 @@ class Jobs(Machine, Generic[T]):
             self._expire(self._ends[0][1])
         for _, name in timers.due(self._alarms, self.elapsed):
             self._tidy(name)
-        if not self._has_roll_calls and self.version >= 2:
+        if not self._has_roll_calls and self._has_version_2:
             self._has_roll_calls = True
             for name in [*self._queues]:
                 self._tidy(name)
 
     def _raise_counters(self, floor: int) -> None:
         """Skip the ids and tokens that the cluster may have issued before a restore. See `txraft.typed.floor`."""
-        if self.version >= 2:
+        if self._has_version_2:
             self._skipped_ids += max(0, floor - self._last_id)
         self._last_id, self._last_token = max(self._last_id, floor), max(self._last_token, floor)
 
@@ -682,6 +684,11 @@ class Jobs(Machine, Generic[T]):
         assert {*self._cancelled, *self._quiet} <= self._queues.keys(), "a queue has left something behind"
 
     # -- looking
+
+    @property
+    def _has_version_2(self) -> bool:
+        # The number alone won't do: a subclass may have had a version 2 of its own with txraft 0.3.
+        return self.version >= 2 and "_quiet" not in self._txraft_inactive
 
     def _failures(self, queue: str) -> dict[int, tuple[str, datetime]]:
         return self._queues[queue].failed if queue in self._queues else {}
@@ -757,7 +764,7 @@ class Jobs(Machine, Generic[T]):
         if job.key is not None:
             self._remove(queue.keys, job.key)
         cancelled = self._cancelled.get(job.queue, 0) + 1
-        if self.version < 2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
+        if not self._has_version_2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
             undo.fields(queue, "waiting")
             queue.waiting = [each for each in queue.waiting if each[1] in self._jobs]
             heapq.heapify(queue.waiting)
@@ -908,7 +915,7 @@ class Jobs(Machine, Generic[T]):
 
     def _queue(self, name: str) -> _Queue:
         if name not in self._queues:
-            if not self._queues and self.version >= 2:
+            if not self._queues and self._has_version_2:
                 self._has_roll_calls = True
             self._txraft_undo.item(self._queues, name)
             self._queues[name] = _Queue([], None, 0, {}, {}, [])
@@ -935,7 +942,7 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues[name]
         alarm = queue.waiting[0][0] if queue.waiting and queue.waiting[0][0] > self.elapsed else None
         is_kept = bool(queue.waiting or queue.running or queue.failed)
-        if not is_kept and queue.idle and self.version >= 2:
+        if not is_kept and queue.idle and self._has_version_2:
             alarm = self._roll_call(name)
             is_kept = alarm is not None
         else:
