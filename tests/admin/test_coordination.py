@@ -11,64 +11,33 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.admin_stub import SimulatedServers
-from tests.support.http import Admin, started
-from txraft import Machine
+from tests.support.coordinated import ESCAPES, Site
+from tests.support.http import started
+from txraft import Machine, command
 from txraft.admin import coordination
-from txraft.admin.cli import connection, lock, raftctl
-from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient, Asker, ErrorResponse
+from txraft.admin.cli import lock, raftctl
+from txraft.admin.client import ErrorResponse
 from txraft.admin.problems import Unreachable
 from txraft.config.sources import from_environment
 from txraft.parts import Coordinator, Jobs, Locks
-from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls import encode_call
 from txraft.typed.parts import layout_of
-from txraft.typed.state_machine import TypedStateMachine
 
-ESCAPES = "\x1b[2J<b>\n"
 TAKE = {"name": "a", "claim": "x", "lease_ms": 30_000, "owner": "ann"}
 
 
-class Site:
-    """Three servers. All requests go to a follower."""
+class Mailer(Machine):
+    jobs: Jobs[str]
 
-    def __init__(self, machine=Coordinator, **options):
-        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(machine))
-        self.cluster.start()
-        for server in self.cluster.servers.values():
-            # Instead of the simulator's wrapper, which still gets all entries.
-            server.node.machine = server.machine
-        self.servers = SimulatedServers(self.cluster)
-        self.leader = self.cluster.elect()
-        self.cluster.run(1)
-        self.node = next(node for node in self.cluster.running() if node is not self.leader)
-        self.address = f"{self.node.settings.server_id}:29998"
-        self.admin = Admin(self.cluster, self.node, **options)
+    @command
+    def put_odd(self) -> None:
+        self.jobs.put("\ud83d")
+        self.jobs.put("x" * 1_000_000)
 
-    def call(self, method, *args, **kwargs):
-        return decode_outcome(method, self.servers.result(self.node.propose(encode_call(method, args, kwargs))))
 
-    def call_query(self, method, *args):
-        return decode_outcome(method, self.servers.result(self.node.read(encode_call(method, args, {}))))
-
-    def fail(self, payload, queue="", jobs=Coordinator.jobs):
-        self.call(jobs.put, payload, queue=queue, attempts=1)
-        job = self.call(jobs.claim, "worker", queue=queue)
-        self.call(jobs.fail, job.id, job.token, f"no{ESCAPES}")
-
-    def client(self):
-        return AdminClient(Asker(self.servers, self.cluster.clock), [self.address])
-
-    def raftctl(self, monkeypatch, *words):
-        out = io.StringIO()
-
-        def run(options, work, screen):
-            screen, target = Screen(out, out, options.json), connection.Target((self.address,))
-            return self.servers.result(connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10))
-
-        monkeypatch.setattr(connection, "run", run)
-        return raftctl.main(["jobs", *words]), out.getvalue()
+def metrics(site):
+    families = text_string_to_metric_families(site.admin.ask("GET", "/metrics").text)
+    return {(each.name, *sorted(each.labels.values())): each.value for family in families for each in family.samples}
 
 
 def test_raftctl_jobs_shows_queues_locks_and_slots_and_keeps_text_as_text(monkeypatch):
@@ -106,6 +75,67 @@ def test_failed_jobs_are_retried_and_dropped(monkeypatch):
     assert (queue["name"], queue["waiting"], queue["failed"]) == ("a", 2, 0)
 
 
+def test_any_job_is_listed_and_dropped(monkeypatch):
+    site = Site(Mailer)
+    for _ in range(2):
+        site.call(Mailer.put_odd)
+    site.call(Mailer.jobs.put, "fine", key="k")
+    # The answer can't be delivered.
+    site.servers.result(site.node.propose(encode_call(Mailer.jobs.claim, ("ann",), {})))
+    listed = "".join(site.raftctl(monkeypatch, state)[1] for state in ("waiting", "running", "failed"))
+    assert (listed.count(r"\ud83d"), listed.count("xxx..."), listed.count("fine")) == (2, 2, 1)
+    assert site.raftctl(monkeypatch, "drop", "--force", "1", "2", "3", "4", "9") == (
+        1,
+        "Dropped: 4 jobs.\nSkipped 9: there is no such job.\n",
+    )
+    assert [job["id"] for job in json.loads(site.raftctl(monkeypatch, "waiting", "--json")[1])["jobs"]] == [5]
+
+
+def test_a_waiting_job_is_cancelled_by_id_or_key_and_a_running_one_is_not(monkeypatch):
+    site = Site()
+    for key in "abc":
+        assert site.raftctl(monkeypatch, "put", "--queue", "q", "--key", key, key) == (0, f"{'abc'.index(key) + 1}\n")
+    site.call(Coordinator.jobs.claim, "ann", queue="q")
+    assert site.raftctl(monkeypatch, "running")[1].split()[-9:] == ["jobs", "q", "1", "ann", "1", "of", "10", "a", "a"]
+    assert "goes on with --part jobs --after 2" in site.raftctl(monkeypatch, "waiting", "--count", "1")[1]
+    status, text = site.raftctl(monkeypatch, "cancel", "1", "2")
+    assert (status, text.startswith("Cancelled: 1 waiting job.\nSkipped 1: there is no such waiting job")) == (1, True)
+    assert site.raftctl(monkeypatch, "cancel", "--key", "c")[0] == 1
+    assert site.raftctl(monkeypatch, "cancel", "--key", "c", "--queue", "q") == (0, "Cancelled: 1 waiting job.\n")
+    assert site.raftctl(monkeypatch, "waiting") == (0, "There are no waiting jobs.\n")
+
+
+def test_a_put_without_an_answer_is_not_repeated(monkeypatch):
+    site = Site()
+    site.servers.lose_answer_of = "/v1/jobs/put"
+    status, text = site.raftctl(monkeypatch, "put", "x")
+    assert (status, "It is unknown whether" in text, site.call_query(Coordinator.jobs.totals).put) == (1, True, 1)
+
+
+def test_the_last_run_is_shown_and_measured(monkeypatch):
+    site = Site()
+
+    def run(claim, status):
+        turn = {"name": "backup", "claim": claim}
+        assert site.admin.post("/v1/locks/once", turn | {"period_ms": 60_000, "owner": "db1:7"}).json["is_turn"]
+        assert "no end recorded" in site.raftctl(monkeypatch)[1]
+        site.admin.post("/v1/locks/acquire", TAKE | turn | {"owner": "db1:7"})
+        assert "running" in site.raftctl(monkeypatch)[1].split("once per")[1]
+        site.cluster.run(3)
+        site.admin.post("/v1/locks/finish", turn | {"status": status, "give_back": True})
+        site.admin.post("/v1/locks/release", turn)
+        return site.call_query(Coordinator.locks.last_run, "backup")
+
+    good, bad = run("a", 0), run("b", 3)
+    row = f"backup 1 min {bad.started:%F %T} db1:7 3 s failed: status 3 {good.ended:%F %T}"
+    assert row in " ".join(site.raftctl(monkeypatch)[1].split())
+    found = metrics(site)
+    assert found["txraft_once_started_timestamp_seconds", "backup", "db1", "locks"] == bad.started.timestamp()
+    assert found["txraft_once_succeeded_timestamp_seconds", "backup", "locks"] == good.ended.timestamp()
+    assert found["txraft_once_exit_status", "backup", "locks"] == 3
+    assert round(found["txraft_once_duration_seconds", "backup", "locks"]) == 3
+
+
 def test_answers_are_bounded_and_say_so():
     site = Site()
     for queue in "aab":
@@ -125,7 +155,12 @@ def test_a_monitor_sees_numbers_but_no_payload_or_error_and_takes_no_lock():
         *("part", "queue", "id", "attempts", "time_s")
     ]
     assert site.admin.ask("GET", "/v1/jobs/failed?payloads=true", **monitor).code == 403
-    assert site.admin.post("/v1/locks/acquire", TAKE, **monitor).code == 403
+    site.call(Coordinator.jobs.put, "private", key="private")
+    assert "private" not in site.admin.ask("GET", "/v1/jobs/waiting", **monitor).text
+    for state in ("waiting", "running"):
+        assert site.admin.ask("GET", f"/v1/jobs/{state}?payloads=true", **monitor).code == 403
+    for path, body in (("locks/acquire", TAKE), ("jobs/put", {"payload": "x"}), ("jobs/cancel", {"ids": [2]})):
+        assert site.admin.post(f"/v1/{path}", body, **monitor).code == 403
     assert site.admin.ask("GET", "/v1/jobs").code == 401
 
 
@@ -226,8 +261,7 @@ def test_queues_and_locks_have_metrics():
     site.call(Coordinator.jobs.put, "x")
     site.admin.post("/v1/locks/acquire", TAKE)
     site.cluster.run(7)
-    families = text_string_to_metric_families(site.admin.ask("GET", "/metrics").text)
-    found = {(each.name, *sorted(each.labels.values())): each.value for family in families for each in family.samples}
+    found = metrics(site)
     assert found["txraft_queue_jobs", 'a"\n', "failed", "jobs"] == found["txraft_locks", "locks"] == 1
     assert found["txraft_jobs_total", "jobs", "put"] == 2
     assert round(found["txraft_queue_overdue_seconds", "", "jobs"]) == 7
@@ -258,6 +292,19 @@ def test_the_command_gets_all_words_after_the_first_dashes():
         ("jobs drop 1 --all", "either ids or --all"),
         ("jobs drop 1 --queue a", "--queue has no meaning"),
         ("jobs failed 1", "an id has no meaning"),
+        ("jobs drop x", "'x' is not the id of a job"),
+        ("jobs drop --all --force", "--force has no meaning"),
+        ("jobs cancel", "either ids or --key"),
+        ("jobs cancel 1 --queue a", "--queue has no meaning"),
+        ("jobs put", "needs one payload"),
+        ("jobs put two words", "needs one payload"),
+        ("jobs put x --delay 5", "not a time with a unit"),
+        ("jobs put x --tomorrow", "unrecognized arguments: --tomorrow"),
+        ("jobs failed --connect a", "--connect is only for put"),
+        ("jobs put x --connect a --server a", "--server is for the admin port"),
+        ("lock a --user ann -- true", "--user needs --connect"),
+        ("lock a --connect a --password-file f -- true", "needs --user"),
+        ("lock a --give-back -- true", "--give-back needs --once-per"),
     ],
 )
 def test_a_wrong_command_line_says_what_to_write(line, said, capsys):

@@ -104,20 +104,19 @@ def _type_of(description: Description, outer: dict[str, Any]) -> Any:
 
 
 def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str, Any]) -> Any:
-    """Fields with a default are left out of the call unless they are given, so the servers fill them in."""
+    """The defaults are unknown here. The servers fill in those of a record, but a row needs all its items."""
     title, _, tag = name.partition(" tagged ")
     names = {f"field{number}": each for number, (each, _, _) in enumerate(fields)}
     record = msgspec.defstruct(
         title,
         [
-            (key, Any) if is_required else (key, Any, msgspec.UNSET)
+            (key, Any) if is_required or is_row else (key, Any, msgspec.UNSET)
             for key, (_, _, is_required) in zip(names, fields, strict=True)
         ],
         rename=names,
         tag=ast.literal_eval(tag) if tag else None,
         array_like=is_row,
         kw_only=True,
-        omit_defaults=True,
         frozen=True,
     )
     # Only now, since a record may contain itself.
