@@ -62,6 +62,43 @@ def test_a_coordinator_without_a_file_is_backed_up_and_restored(tmp_path, stack)
     assert "TOKEN" not in (tmp_path / "output").read_text()
 
 
+def fail_a_job(cluster, queue):
+    cluster.jobs.put(f"payload {SCRIPT}", queue=queue, attempts=1)
+    job = cluster.jobs.claim("worker", queue=queue)
+    cluster.jobs.fail(job.id, job.token, f"error {SCRIPT}")
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_on_the_dashboard_a_monitor_sees_no_error_and_an_operator_retries_all(tmp_path, stack):
+    browser = stack.enter_context(chromium(tmp_path / "profile"))
+    tokens = {"monitor": "m" * 16, "admin": "a" * 16}
+    for name, token in tokens.items():
+        (tmp_path / name).write_text(token)
+        (tmp_path / name).chmod(0o600)
+    lines = ["state_machine=coordinator", *(f"{name}_token_file={tmp_path / name}" for name in tokens)]
+    [server] = make_servers(tmp_path, *lines, *CALM, count=1, port_key="client_port")
+    server.start(stack)
+    cluster = stack.enter_context(connect(Coordinator, f"127.0.0.1:{server.client_port}", timeout=DEADLINE_S))
+    for _ in range(51):
+        fail_a_job(cluster, "mails")
+    browser.execute_cdp_cmd("Network.enable", {})
+    for name, token in tokens.items():
+        browser.execute_cdp_cmd("Network.setExtraHTTPHeaders", {"headers": {"Authorization": f"Bearer {token}"}})
+        browser.open(server)
+        browser.shows("#queues button", "51")
+        browser.find("#queues button").click()
+        browser.shows("#failed", "Job 50")
+        browser.find("#failed .buttons button").click()
+        browser.shows("#failed", "Job 51")
+        assert (SCRIPT in browser.text("#failed"), "Retry" in browser.text("#failed button")) == (name == "admin",) * 2
+    for _ in range(2):
+        assert cluster.jobs.overview()[0].failed == 51
+        browser.find("#failed .buttons button:nth-child(2)").click()
+    browser.shows("#failed", "Queued again: 51 jobs.")
+    assert (cluster.jobs.overview()[0].waiting, browser.errors()) == (51, [])
+
+
 @pytest.mark.long
 def test_the_dashboard_shows_the_parts_and_keeps_text_as_text(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
@@ -72,13 +109,26 @@ def test_the_dashboard_shows_the_parts_and_keeps_text_as_text(tmp_path, stack):
     with connect(Coordinator, f"127.0.0.1:{server.client_port}") as cluster:
         cluster.locks.acquire(SCRIPT, "claim", timedelta(hours=1), SCRIPT)
         cluster.schedule.add(SCRIPT, every=timedelta(hours=2))
+        cluster.locks.once(SCRIPT, timedelta(days=1), "claim", SCRIPT)
+        cluster.locks.finish_once(SCRIPT, "claim", 3)
+        fail_a_job(cluster, f"{SCRIPT}{0:0200}")
         for number in range(51):
             cluster.jobs.put(None, queue=f"{SCRIPT}{number:0200}")
     for place in ("#queues", "#locks", "#schedules"):
         browser.shows(f"{place} td", SCRIPT)
     browser.shows("#queues .title", "the first 50")
     browser.shows("#schedules", "every 2 h")
-    assert browser.execute_script("return document.querySelectorAll('main img, .part code').length") == 0
+    browser.shows("#queues td", "1 (all due)")
+    browser.execute_cdp_cmd("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    for place in ("#locks", "#runs", "#schedules"):
+        browser.shows(f"{place} td", " GMT+5:30")
+    browser.shows("#runs", "failed: status 3")
+    browser.find("#queues button").click()
+    browser.shows("#failed .error", f"error {SCRIPT}")
+    browser.find("#failed li button").click()
+    browser.shows("#failed li button", "Queued again")
+    browser.shows("#queues td", "2 (all due)")
+    assert browser.execute_script("return document.querySelectorAll('main img, .part code, #failed img').length") == 0
     browser.emulate(360)
     assert browser.execute_script("return document.documentElement.scrollWidth") == 360
     assert browser.errors() == []

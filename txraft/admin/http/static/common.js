@@ -75,8 +75,11 @@ export function duration(seconds) {
   return `${Math.floor(seconds / length)} ${unit}`;
 }
 
+/** Return a time in the browser's zone, with the zone's name: raftctl, the log and a schedule may use others. */
 export function clock(seconds) {
-  const date = new Date(seconds * 1000);
-  if (date.toDateString() === new Date().toDateString()) return date.toLocaleTimeString("en-GB");
-  return date.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+  if (seconds === null) return "–";
+  const date = new Date(seconds * 1000), now = new Date();
+  const day = date.toDateString() === now.toDateString() ? { second: "2-digit" } : { day: "numeric", month: "short" };
+  const year = date.getFullYear() === now.getFullYear() ? {} : { year: "numeric" };
+  return date.toLocaleString("en-GB", { ...year, ...day, hour: "2-digit", minute: "2-digit", timeZoneName: "short" });
 }
