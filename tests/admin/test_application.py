@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
+from tests.support.stored import Shop
 from txraft import Machine, command, query
 from txraft.admin import application
 from txraft.admin.cli import connection, raftctl
@@ -73,8 +74,8 @@ class Hotel(Machine):
 class Site:
     """Three servers. raftctl asks a follower first."""
 
-    def __init__(self, monkeypatch):
-        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(Hotel))
+    def __init__(self, monkeypatch, machine=Hotel):
+        self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(machine))
         self.cluster.start()
         for server in self.cluster.servers.values():
             # Instead of the simulator's wrapper, which still gets all entries.
@@ -144,6 +145,8 @@ def test_mistakes_are_named_and_change_nothing(site):
     assert site.leader.raft.log.last_index == before
     status, _, err = site.raftctl("call balance bob")
     assert (status, err.startswith("balance raised KeyError: 'bob'."), "test_application.py:" in err) == (1, True, True)
+    assert "Nothing was changed." in err
+    assert "before the exception stays" in site.raftctl("call mails.renew 1 1 -1")[2]
     assert json.loads(site.raftctl("call balance bob --json")[1])["error"]["exception"] == "KeyError"
 
 
@@ -196,14 +199,16 @@ def test_watch_prints_each_change_and_goes_on_at_another_server(site):
         site.cluster.clock.callLater(seconds, waited.callback, None)
         site.servers.result(waited)
 
-    wait(12)
-    site.raftctl("call deposit bob 1")
-    site.raftctl("call deposit ann 1")
-    wait(1)
+    wait(0.2)
     site.node.stopService()
     site.addresses = [f"{site.other.settings.server_id}:29998"]
     site.raftctl("call deposit ann 1")
     wait(3)
+    assert out.getvalue() == "1\n2\n"
+    wait(12)
+    site.raftctl("call deposit bob 1")
+    site.raftctl("call deposit ann 1")
+    wait(1)
     watching.cancel()
     assert (site.servers.result(watching), out.getvalue()) == (0, "1\n2\n3\n")
 
@@ -302,3 +307,11 @@ def test_other_state_machines_get_a_clear_answer():
     for path, body in REQUESTS.items():
         error = admin.post(path, body).json["error"]
         assert (error["code"], "is no txraft.Machine" in error["message"]) == ("not_typed", True)
+
+
+def test_database_shows_its_tables_and_a_failed_command_is_said_to_be_undone(monkeypatch):
+    site = Site(monkeypatch, Shop)
+    assert site.raftctl("call order ann 5") == (0, "1", "")
+    assert site.raftctl("show db") == (0, '{"orders": "1 row; use `raftctl sql`"}', "")
+    assert json.loads(site.raftctl("show")[1])["db"] == {"orders": "1 row; use `raftctl sql`"}
+    assert site.raftctl("call order ann -5")[2].splitlines()[0].endswith("Nothing was changed.")

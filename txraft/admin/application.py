@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from txraft.typed.description import MethodInfo
     from txraft.typed.json_state import Spend
 
+    Job = Callable[[Any, Spend], bytes]
+
 Answer = dict[str, Any]
 
 INLINE_VALUES = 10_000
@@ -153,7 +155,6 @@ class Application:
         from txraft.typed.json_calls import MethodRaised, WrongResult, result_as_json
         from txraft.typed.json_values import readable
 
-        ran = "Its changes stay." if method.is_command else "Nothing was changed."
         try:
             if self._forker is None or len(outcome) <= INLINE_BYTES or outcome[:1] != b"=":
                 return readable(result_as_json(method, outcome))
@@ -161,9 +162,11 @@ class Application:
             text = await self._child.run(job, lambda _: readable(result_as_json(method, outcome)).encode())
             return (text or b"").decode()
         except MethodRaised as error:
-            raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes) from None
+            # A machine with a `Database` undoes the command.
+            stays = method.is_command and getattr(self._node.machine, "transactions", None) is None
+            raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes, stays) from None
         except (WrongResult, ChildFailed) as error:
-            raise NotShown(f"{method.name} has run, but its result can't be shown: {error}. {ran}") from None
+            raise NotShown(f"{method.name} has run, but its result can't be shown: {error}") from None
         except UpgradePending as error:
             raise BadRequest(f"{error}. Repeat the call when all servers have the new class") from None
 
@@ -201,37 +204,59 @@ class Application:
         written = self._written
         return {"showing": {"done": written[0], "total": written[1]}} if written is not None and written[1] else {}
 
-    async def _look(
-        self, path: Sequence[str], inline: Callable[[Any, Spend], bytes], in_child: Callable[[Any, Spend], bytes]
-    ) -> bytes:
+    async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> bytes:
         """Return what a job makes of the value at a path. `in_child` replaces it if it is too much work."""
-        replica = await self._replica()
-        from txraft.typed.json_state import NoSuchPath, find, state_tree
-
-        def run(job: Callable[[Any, Spend], bytes], spend: Spend) -> bytes:
-            try:
-                return job(find(state_tree(replica), path, spend), spend) + b"="
-            except NoSuchPath as error:
-                return f"{error}!".encode()
-
         try:
-            data = run(inline, _limit(INLINE_VALUES))
+            data = _apply(inline, await self._tree(path), path, _limit(INLINE_VALUES))
         except _TooLarge:
-            data = await self._child.run(self._in_child, lambda alive: run(in_child, lambda count: alive()))
+            data = await self._child.run(self._in_child, in_child, path)
         if data.endswith(b"!"):
             raise NotFound(data[:-1].decode())
         return data[:-1]
 
-    async def _in_child(self, job: Callable[[Callable[[], None]], bytes]) -> bytes:
-        # The server may have been quarantined while this job has waited for another one.
-        await self._replica()
+    async def _in_child(self, job: Job, path: Sequence[str]) -> bytes:
+        # Anew, since this job may have waited for another one.
+        tree = await self._tree(path)
+
+        def run(alive: Callable[[], None]) -> bytes:
+            return _apply(job, tree, path, lambda count: alive())
+
         self._written = memoryview(mmap.mmap(-1, 16)).cast("Q")  # The child shares this memory.
         try:
-            return job(lambda: None) if self._forker is None else await self._forker.run(job) or b""
+            return run(lambda: None) if self._forker is None else await self._forker.run(run) or b""
         except ChildFailed as error:
             raise NotShown(f"the child process that reads the state has failed: {error}") from None
         finally:
             self._written = None
+
+    async def _tree(self, path: Sequence[str]) -> Mapping[str, Any]:
+        """Return the state, as far as this path needs it. Use it before the next `await`."""
+        replica = await self._replica()
+        from txraft.typed.json_state import state_tree
+
+        if replica.transactions is None:
+            return state_tree(replica, {})
+        from txraft.parts.database.operators import database_path, tables
+
+        at = database_path(replica)
+        if at is None or (path and path[0].partition(".")[0] != at.partition(".")[0]):
+            return state_tree(replica, {})
+        return state_tree(replica, {at: {each.name: _instead_of_rows(each) for each in tables(replica)}})
+
+
+def _instead_of_rows(table: Any) -> str:
+    count = f"a {table.kind}" if table.rows is None else f"{table.rows:,} row{'' if table.rows == 1 else 's'}"
+    return f"{count}; use `raftctl sql`"
+
+
+def _apply(job: Job, tree: Mapping[str, Any], path: Sequence[str], spend: Spend) -> bytes:
+    """Return a job's result and `=`, or the message for a wrong path and `!`. A child can only return bytes."""
+    from txraft.typed.json_state import NoSuchPath, find
+
+    try:
+        return job(find(tree, path, spend), spend) + b"="
+    except NoSuchPath as error:
+        return f"{error}!".encode()
 
 
 class JsonFile:

@@ -7,6 +7,7 @@ request to a single server, and turns everything that can go wrong into an excep
 
 from __future__ import annotations
 
+import contextlib
 import json
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -321,6 +322,9 @@ class AdminClient:
         return Deferred.fromCoroutine(self._until_changed(request | {"seen": seen}))
 
     async def _until_changed(self, request: Answer) -> Answer:
+        with contextlib.suppress(TxraftError):
+            # If results come quickly, no request lasts long enough for this.
+            await self._learn_members(self.last_asked)
         while (answer := await self._at_any("/v1/watch", request))["result_json"] is None:
             await deferLater(self._asker.clock, answer["pause_ms"] / 1000)
         return answer
@@ -632,16 +636,19 @@ class AdminClient:
         finally:
             watching.cancel()
 
+    async def _learn_members(self, server: str) -> None:
+        """Ask while the server still answers. If it dies, the others know what became of a change."""
+        if not self._members_seen:
+            answer = await self._asker.ask(server, "GET", "/v1/members", timeout_s=self._timeout_s)
+            addresses = [read_address(member["admin_address"]) for member in answer["members"]]
+            self._members_seen = [address for address in addresses if address is not None]
+
     async def _watch(self, server: str, show: Callable[[Answer], None]) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
         while True:
             await deferLater(self._asker.clock, POLL_S)
             try:
-                if not self._members_seen:
-                    # Ask while the server still answers. If it dies, the others know what became of the change.
-                    answer = await self._asker.ask(server, "GET", "/v1/members", timeout_s=self._timeout_s)
-                    addresses = [read_address(member["admin_address"]) for member in answer["members"]]
-                    self._members_seen = [address for address in addresses if address is not None]
+                await self._learn_members(server)
                 show(await self._asker.ask(server, "GET", "/v1/progress", timeout_s=self._timeout_s))
             except ErrorResponse:
                 continue

@@ -12,7 +12,12 @@ from txraft.sessions.users import LETTER, UserChange
 def call_in(kind: EntryKind, data: bytes) -> str | None:
     """Return the command of a typed machine, such as `deposit("ann", 20)`. None if the entry has no such command."""
     from txraft.typed.json_calls import show_call
+    from txraft.typed.json_values import dumps, printable
+    from txraft.typed.versions import REPAIR
 
+    if kind is EntryKind.COMMAND and data.startswith(REPAIR):
+        sql = data[len(REPAIR) :][:1000].decode(errors="replace")
+        return f"raftctl sql --write {printable(dumps(sql).decode())}{'...' * (len(data) > len(REPAIR) + 1000)}"
     if kind is EntryKind.SESSION:
         try:
             return show_call(getattr(decode_entry(data), "command", b""))

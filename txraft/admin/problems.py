@@ -31,9 +31,9 @@ class NotTyped(BadRequest):
 class Raised(TxraftError):
     """A command or query has run, and raised an `exception` with a `text`. `notes` name the lines that raised it."""
 
-    def __init__(self, message: str, exception: str, text: str, notes: list[str]) -> None:
+    def __init__(self, message: str, exception: str, text: str, notes: list[str], may_have_changed: bool) -> None:
         super().__init__(message)
-        self.exception, self.text, self.notes = exception, text, notes
+        self.exception, self.text, self.notes, self.may_have_changed = exception, text, notes, may_have_changed
 
 
 class CallUnknown(errors.OutcomeUnknown):
@@ -172,9 +172,13 @@ KINDS: dict[type[BaseException], Kind] = {
     BadArgument: Kind("bad_argument", 400, "ERROR", _NOTHING_DONE, ("argument",)),
     NotTyped: Kind("not_typed", 400, "ERROR", _NOTHING_DONE),
     Raised: Kind(
-        "raised", 422, "ERROR", "What a command has changed before an exception stays.", ("exception", "text", "notes")
+        "raised",
+        422,
+        "ERROR",
+        "What the command has changed before the exception stays.",
+        ("exception", "text", "notes"),
     ),
-    NotShown: Kind("not_shown", 500, "ERROR", "A command is not run again."),
+    NotShown: Kind("not_shown", 500, "ERROR", "If this was a command, it has run; don't repeat it."),
     Unauthorized: Kind(
         "unauthorized",
         401,
@@ -275,6 +279,8 @@ def problem_of(error: BaseException) -> Problem:
             kind = attrs.evolve(kind, advice=NO_LEADER)
     elif isinstance(error, errors.Quarantined):
         facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
+    elif isinstance(error, Raised) and not error.may_have_changed:
+        kind = attrs.evolve(kind, advice="Nothing was changed.")
     elif isinstance(error, CallUnknown):
         kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
     return Problem(kind, message, facts)

@@ -39,9 +39,13 @@ class _Attributes(dict[str, Any]):
     title = ""
 
 
-def state_tree(replica: TypedStateMachine) -> Mapping[str, Any]:
-    """Return the active attributes by name. A part is a mapping of its own. The values aren't copies."""
-    trees = {path: _Attributes() for path in replica.parts}
+def state_tree(replica: TypedStateMachine, more: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """
+    Return the active attributes by name. A part is a mapping of its own. The values aren't copies.
+
+    :param more: what parts have beside their attributes, by path.
+    """
+    trees = {path: _Attributes(more.get(path, {})) for path in replica.parts}
     for name, value in replica.state().items():
         path, _, attribute = name.rpartition(".")
         trees[path][attribute] = value

@@ -93,8 +93,17 @@ def to_json(value: Any) -> Any:
     kind: Any = type(value)
     if (kind is str and value.isascii()) or (kind is int and value.bit_length() < 64) or kind is bool or value is None:
         return value
+    if kind is list:
+        return [*map(to_json, value)]
     if scalar := _scalar_writer(kind):
         return scalar(value)
+    if fields := _plain_fields(kind):
+        # The same as below, but three times as fast for the most common kind of state.
+        found = {}
+        for key, name in fields:
+            if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET:
+                found[key] = to_json(item)
+        return found
     names, items = open_up(value)
     return [*map(to_json, items)] if names is None else dict(zip(names, map(to_json, items), strict=True))
 
@@ -243,6 +252,15 @@ def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
         return {}, fields, False
     options = kind.__struct_config__
     return {options.tag_field: options.tag} if options.tag_field else {}, fields, options.array_like
+
+
+@functools.cache
+def _plain_fields(kind: Any) -> list[tuple[str, str]]:
+    """Return the fields of a record that is an object without a tag. Else return nothing."""
+    if family_of(kind) != RECORD or issubclass(kind, Mapping | deque):
+        return []
+    tag, fields, is_array = _layout(kind)
+    return [] if tag or is_array else fields
 
 
 # -- large and tangled values
