@@ -47,6 +47,7 @@ NAVIGATION = {
         "embed",
         "state-machine",
         "sessions",
+        "testing",
         "simulation",
     ],
     "Run a cluster": [

@@ -59,6 +59,7 @@ RULES = {
     "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",
     "server.tap": "__version__ config errors server storage.writer util",
     "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
+    "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {

@@ -1,7 +1,8 @@
-"""Test your own state machine, or txraft itself, in a cluster that runs in memory and on simulated time."""
+"""Test your program with `InMemory`, and your state machine or txraft itself in simulated clusters."""
 
 from txraft.testing.campaign import Totals
 from txraft.testing.checks.replicas import MachineBroken, StateDiverged
+from txraft.testing.memory import InMemory
 from txraft.testing.running import replay, simulate
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
@@ -12,6 +13,7 @@ from txraft.typed.timers import pass_time
 __all__ = [
     "Cluster",
     "FakeDisk",
+    "InMemory",
     "MachineBroken",
     "NetworkFaults",
     "RecordingMachine",

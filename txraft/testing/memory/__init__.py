@@ -1,0 +1,123 @@
+"""`InMemory`: what a program's tests use instead of a cluster."""
+
+from __future__ import annotations
+
+import copy
+import datetime as dt
+from typing import Any, Generic, TypeVar, cast
+
+from txraft.client.blocking import proxy_for
+from txraft.parts import Jobs
+from txraft.testing.memory.clients import Client, Server, Shared
+from txraft.testing.memory.replica import Replica
+from txraft.typed.generics import class_of
+from txraft.typed.machine import EPOCH, Machine, PartName, is_machine
+
+M = TypeVar("M", bound=Machine)
+T = TypeVar("T")
+
+_MS = dt.timedelta(milliseconds=1)
+
+
+class InMemory(Generic[M]):
+    """
+    Stands in for a cluster in the tests of your program. It needs no sockets and no files, and its clock stands still.
+
+        cluster = InMemory(Shop)
+        shop = cluster.connect()
+        shop.order("tea")
+        cluster.pass_time(timedelta(hours=1))
+
+    Arguments, results and exceptions are copied and checked as by a real client. Any thread may use this.
+
+    :param machine: the class of the state machine.
+    :param now: the time of day at the start, with a time zone. None: the real one.
+    :param workers_wait: whether a worker's loop waits for further jobs, as in production. Otherwise it ends when no job
+        is due.
+    :raises TypeError: a server would refuse the class.
+    """
+
+    def __init__(self, machine: type[M], *, now: dt.datetime | None = None, workers_wait: bool = False) -> None:
+        if not is_machine(machine):
+            raise TypeError(f"{machine!r} is no subclass of txraft.Machine; pass the class, as in InMemory(Bank)")
+        now = dt.datetime.now(dt.UTC) if now is None else now
+        if not isinstance(now, dt.datetime) or now.utcoffset() is None or now < EPOCH:
+            raise ValueError(f"now={now!r} is no time since 1970 with a time zone; pass one with `tzinfo=UTC`")
+        self._kind = machine
+        self._replica = Replica(machine, (now - EPOCH) // _MS)
+        self._shared = Shared(self._replica, ends_idle_workers=not workers_wait)
+
+    @property
+    def machine(self) -> M:
+        """The server's own object, and no copy. Use it to look at state that no query returns."""
+        return cast(M, self._replica.typed.machine)
+
+    def connect(self, *arguments: object, **settings: object) -> M:
+        """
+        Return a new client, like `txraft.client.connect`. It takes the same arguments, and needs none of them.
+
+        :raises TypeError: the arguments name another machine.
+        """
+        self._require_same(*arguments, *settings.values())
+        return proxy_for(self._kind, Client(self._shared))
+
+    def serve(self, *arguments: object, **settings: object) -> Any:
+        """
+        Return something like the result of `txraft.serve` or `AsyncClient`. It takes their arguments, and needs none.
+
+        It has no `node`. The state outlives its `async with`, as it would in a data directory.
+
+        :raises TypeError: the arguments name another machine.
+        """
+        self._require_same(*arguments, *settings.values())
+        return Server(self._shared, self._kind)
+
+    def pass_time(self, duration: dt.timedelta) -> None:
+        """
+        Move the cluster's clock, in whole milliseconds. Each timer fires at its own time on the way.
+
+        Clients renew the locks and jobs that they hold meanwhile. Their other calls wait until the time has passed.
+
+        :raises RuntimeError: `wake`, `wake_at` or an `on_leader` method has raised an exception, or never has enough.
+        """
+        if not isinstance(duration, dt.timedelta):
+            raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
+        if duration < dt.timedelta():
+            raise ValueError(f"the clock can't go back by {-duration}; pass a duration of 0 or more")
+        left_ms = -(-duration // _MS)
+        with self._shared.turn:
+            self._replica.advance(0)
+            while left_ms:
+                step_ms = min(left_ms, self._replica.until_timer_ms() or left_ms)
+                if self._shared.has_leases:
+                    # The timer may be the end of a lease, so its holder gets the last millisecond.
+                    self._replica.advance(step_ms - 1)
+                    self._shared.renew_leases()
+                    left_ms, step_ms = left_ms - (step_ms - 1), 1
+                self._replica.advance(step_ms)
+                left_ms -= step_ms
+
+    def queued(self, jobs: Jobs[T], queue: str | None = None) -> list[T]:
+        """
+        Return copies of the payloads of the jobs that wait, for a worker or for their time. The oldest comes first.
+
+        :param jobs: a part of the class, such as `Shop.mails`.
+        :param queue: None: all queues.
+        """
+        name: object = jobs
+        is_own = isinstance(name, PartName) and issubclass(class_of(self._kind), name.txraft_owner)
+        with self._replica.lock:
+            part = self._replica.typed.parts.get(cast(PartName, name).txraft_path) if is_own else None
+            if not isinstance(part, Jobs):
+                raise TypeError(
+                    f"{jobs!r} is no Jobs of {self._kind.__name__}; pass an attribute of the class, such as "
+                    "Shop.mails, or Shop.reports.jobs for a Schedule"
+                )
+            waiting = sorted({*part._ids(queue, "waiting")} & part._jobs.keys())
+            return [copy.deepcopy(part._jobs[each].payload) for each in waiting]
+
+    def _require_same(self, *arguments: Any) -> None:
+        own = class_of(self._kind)
+        for other in map(class_of, filter(is_machine, arguments)):
+            if not issubclass(own, other):
+                raise TypeError(f"this cluster runs {own.__name__}; make another InMemory for {other.__name__}")

@@ -1,0 +1,272 @@
+"""The clients of `InMemory`. Calls and outcomes are encoded as on a socket, so a caller only ever gets copies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+from collections.abc import Callable, Generator
+from math import inf
+from typing import Any, Self
+
+import attrs
+
+from txraft.client.aio import AsyncClient
+from txraft.client.background import Background
+from txraft.client.driver import Methods, OnOutcome, result_of
+from txraft.client.remote import LoopCaller, part_for
+from txraft.errors import Stopped, Unavailable
+from txraft.testing.memory.replica import Replica
+from txraft.typed.calls import encode_call
+
+Method = Callable[..., Any]
+Outcome = bytes | Exception
+Steps = Generator[float, None, Any]
+"""Something that may have to wait. It yields for how many seconds at most, and goes on earlier after a change."""
+
+_CLOSED = "the client was closed"
+_STOPPED = "this server has stopped"
+
+
+class Shared:
+    """
+    What all clients of one `InMemory` have in common.
+
+    :ivar turn: held during a call, and while time passes. Otherwise a worker could lose a job between its claim and its
+        first renewal.
+    """
+
+    def __init__(self, replica: Replica, ends_idle_workers: bool) -> None:
+        self.replica = replica
+        self.ends_idle_workers = ends_idle_workers
+        self.turn = threading.RLock()
+        self._background: _Background | None = None
+
+    def background(self) -> Background:
+        """Return the thread that renews the leases. Most tests need none."""
+        with self.replica.lock:
+            self._background = self._background or _Background(self.replica)
+            return self._background
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether a client holds a lock or a job."""
+        keeper = self._background and self._background.keeper
+        return bool(keeper and keeper.kept)
+
+    def renew_leases(self) -> None:
+        """Let the clients renew their leases, and wait until they have the answers."""
+        background, is_done = self.background(), threading.Event()
+
+        def renew() -> None:
+            try:
+                background.keeper.renew_all()
+            finally:
+                # After the calls, which are timers, too.
+                background.call_later(0, is_done.set)
+
+        background.call_later(0, renew)
+        is_done.wait()
+
+
+class _Background(Background):
+    """The thread of a real client, with its timers. Its calls go to the replica, so it never connects."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__("localhost", inf, None, ("", ""), lambda: self._driver.protocol)
+        self._replica = replica
+
+    def call(self, method: Method, args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
+        def make_call() -> None:
+            try:
+                outcome = self._replica.outcome(method, encode_call(method, args, {}), None)
+            except (TypeError, RuntimeError) as error:
+                outcome = error
+            assert outcome is not None
+            on_outcome(outcome)
+
+        self.call_later(0, make_call)
+
+
+class Client:
+    """
+    A blocking client. It is what an object from `connect` needs, and the other clients are made of it.
+
+    See `txraft.client.blocking.BlockingClient`.
+    """
+
+    def __init__(self, shared: Shared, why_closed: str = _CLOSED) -> None:
+        self.shared = shared
+        self.is_closed = False
+        self._replica = shared.replica
+        self._why_closed = why_closed
+
+    def twin(self) -> Client:
+        return Client(self.shared)
+
+    def caller(self) -> Twin:
+        return Twin(self)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._replica.notify()
+
+    def outcome(
+        self, method: Method, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
+    ) -> Outcome:
+        outcome: Outcome = self.block(self.calling(method, args, kwargs, seen, timeout_s))
+        return outcome
+
+    def calling(self, method: Method, args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None) -> Steps:
+        """Make a call. Only a watch ever waits."""
+        request = encode_call(method, args, kwargs)
+        end = inf if timeout_s is None else self._replica.seconds() + timeout_s
+        while not self.is_closed:
+            with self.shared.turn:
+                outcome = self._replica.outcome(method, request, seen)
+            if outcome is not None:
+                return outcome
+            if (left_s := end - self._replica.seconds()) <= 0:
+                return TimeoutError("the query hasn't had the result in time")
+            yield left_s
+        return Unavailable(self._why_closed)
+
+    def sleeping(self, seconds: float) -> Steps:
+        """Wait until so much time has passed, really or by the test's order. :raises Unavailable: this is closed."""
+        end = self._replica.seconds() + seconds
+        while not self.is_closed:
+            if (left_s := end - self._replica.seconds()) <= 0:
+                return
+            yield left_s
+        raise Unavailable(self._why_closed)
+
+    def block(self, steps: Steps) -> Any:
+        """Run something in this thread, and return its result."""
+        # Unlike an event, this queue may be used by a signal handler.
+        changes: queue.SimpleQueue[None] = queue.SimpleQueue()
+        with self._replica.listening(lambda: changes.put(None)):
+            while True:
+                try:
+                    limit_s = next(steps)
+                except StopIteration as stop:
+                    return stop.value
+                with contextlib.suppress(queue.Empty):
+                    changes.get(timeout=min(limit_s, threading.TIMEOUT_MAX))
+
+    async def wait(self, steps: Steps) -> Any:
+        """Run something on the event loop that runs now, and return its result."""
+        loop, has_changed = asyncio.get_running_loop(), asyncio.Event()
+
+        def listener() -> None:
+            # A test may close its loop while a task still waits.
+            with contextlib.suppress(RuntimeError):
+                loop.call_soon_threadsafe(has_changed.set)
+
+        # Other tasks run during a real call, too.
+        await asyncio.sleep(0)
+        with self._replica.listening(listener):
+            while True:
+                has_changed.clear()
+                try:
+                    limit_s = next(steps)
+                except StopIteration as stop:
+                    return stop.value
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(None if limit_s == inf else limit_s):
+                        await has_changed.wait()
+
+
+class Twin:
+    """The blocking `txraft.client.remote.Caller`."""
+
+    is_blocking = True
+    is_asyncio = False
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.ends_idle_workers = client.shared.ends_idle_workers
+        self.seconds = client.shared.replica.seconds
+        self.close = client.close
+        self.background = client.shared.background
+
+    @property
+    def is_closed(self) -> bool:
+        return self._client.is_closed
+
+    async def outcome(
+        self, method: Method, args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None
+    ) -> Outcome:
+        return self._client.outcome(method, args, kwargs, seen, timeout_s)
+
+    async def sleep(self, seconds: float) -> None:
+        self._client.block(self._client.sleeping(seconds))
+
+    def twin(self) -> Twin:
+        return Twin(self._client.twin())
+
+
+@attrs.frozen
+class _LoopCaller(LoopCaller):
+    ends_idle_workers: bool = False
+
+
+class Server(AsyncClient[Any]):
+    """Stands in for `txraft.AsyncServer` and for `AsyncClient`. It works without `async with`, too."""
+
+    def __init__(self, shared: Shared, machine: Any) -> None:
+        self._machine = machine
+        self._methods = Methods(machine)
+        self._client = Client(shared, _STOPPED)
+        self._entered: asyncio.AbstractEventLoop | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._client.is_closed:
+            self._client = Client(self._client.shared, _STOPPED)
+        self._entered = asyncio.get_running_loop()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._client.close()
+
+    @property
+    def node(self) -> Any:
+        """:raises AttributeError: always."""
+        raise AttributeError("a server in memory has no node; test this with txraft.serve and a data directory")
+
+    def call_blocking(self, method: Method, /, *args: Any, **kwargs: Any) -> Any:
+        """See `txraft.AsyncServer.call_blocking`."""
+        if self._entered is not None and asyncio._get_running_loop() is self._entered:
+            raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")
+        method = self._methods[method]
+        return result_of(method, self._running().outcome(method, args, kwargs))
+
+    def part(self, part: Any, /) -> Any:
+        """See `AsyncClient.part`."""
+        client = self._running()
+        caller = _LoopCaller(
+            outcome=lambda *call: client.wait(client.calling(*call)),
+            sleep=lambda seconds: client.wait(client.twin().sleeping(seconds)),
+            seconds=client.shared.replica.seconds,
+            twin=client.caller().twin,
+            has_ended=lambda: client.is_closed,
+            is_asyncio=True,
+            ends_idle_workers=client.shared.ends_idle_workers,
+        )
+        return part_for(self._machine, part, caller)
+
+    async def when_failed(self) -> Any:
+        """Wait for ever, since this server never fails."""
+        await asyncio.Event().wait()
+
+    async def _outcome(
+        self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
+    ) -> Outcome:
+        client = self._running()
+        outcome: Outcome = await client.wait(client.calling(method, args, kwargs, seen, timeout_s))
+        return outcome
+
+    def _running(self) -> Client:
+        if self._client.is_closed:
+            raise Stopped(_STOPPED)
+        return self._client

@@ -1,0 +1,151 @@
+"""The server of `InMemory`: one replica of a typed machine, without a log, and with a clock that stands still."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from txraft.client.wire import MAX_RESULT_BYTES, digest
+from txraft.core.levels import Level
+from txraft.errors import AnswerNotKept, CommandTooLarge
+from txraft.node.settings import NodeSettings
+from txraft.sessions.results import NotKeepable, encode_answer
+from txraft.typed.calls import signature_of
+from txraft.typed.state_machine import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS, TypedStateMachine
+
+MAX_ROUNDS = 10_000
+"""So often may a machine wake, or get a command of the leader, at one moment."""
+
+
+class Replica:
+    """
+    Applies each command at once, and then all that a leader would append after it. Any thread may use this.
+
+    :ivar lock: held while the machine runs.
+    """
+
+    def __init__(self, machine: Any, time_ms: int) -> None:
+        self.lock = threading.RLock()
+        self.typed = TypedStateMachine(machine)
+        self._index = 0
+        self._began_ms = time_ms
+        self._elapsed_ms = 0
+        # `next_command` limits its own rate by this clock, which therefore must not stand still.
+        self._leader_ms = 0
+        self._max_bytes = NodeSettings(server_id="memory").max_command_bytes
+        self._listeners: list[Callable[[], object]] = []
+        while (entry := self.typed.next_upgrade(max(Level), True)) is not None:
+            self._apply(entry)
+        self._settle()
+
+    def seconds(self) -> float:
+        """Return the clients' clock: real time, and what the test has added. So their timeouts end either way."""
+        return time.monotonic() + self._elapsed_ms / 1000
+
+    # -- calls
+
+    def outcome(self, method: Callable[..., Any], request: bytes, seen: bytes | None) -> bytes | Exception | None:
+        """
+        Return the outcome of a call, with the limits of a real cluster. None: it is still the one that was `seen`.
+
+        :raises TypeError: a command can't be watched.
+        """
+        is_command = signature_of(method).is_command
+        if is_command and seen is not None:
+            raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
+        if len(request) > self._max_bytes:
+            return CommandTooLarge(len(request), "max_command_bytes", self._max_bytes)
+        with self.lock:
+            return self._command(request) if is_command else self._query(request, seen)
+
+    def _command(self, request: bytes) -> bytes | Exception:
+        outcome = self._apply(request)
+        self._settle()
+        try:
+            encode_answer(outcome)
+        except NotKeepable as why:
+            return AnswerNotKept(f"the command was carried out, but {why}")
+        return outcome
+
+    def _query(self, request: bytes, seen: bytes | None) -> bytes | Exception | None:
+        outcome = self.typed.query(request)
+        if len(outcome) > MAX_RESULT_BYTES:
+            return AnswerNotKept(f"the result has {len(outcome)} bytes, and the limit is {MAX_RESULT_BYTES}")
+        return None if seen is not None and digest(outcome) == seen else outcome
+
+    def _apply(self, entry: bytes) -> bytes:
+        self._index += 1
+        return self.typed.apply(self._index, [entry], self._began_ms + self._elapsed_ms)[0]
+
+    # -- time
+
+    def until_timer_ms(self) -> int | None:
+        """Return how long it is until the machine wakes, or None if it has no timer."""
+        with self.lock:
+            by_elapsed, by_day = self.typed.next_timer_ms, self.typed.next_time_ms
+            dues = [by_elapsed, None if by_day is None else by_day - self._began_ms]
+            return min((due - self._elapsed_ms for due in dues if due is not None), default=None)
+
+    def advance(self, duration_ms: int) -> None:
+        """Move both clocks in one jump, and do what is due then."""
+        with self.lock:
+            self._elapsed_ms += duration_ms
+            self._leader_ms += PROPOSAL_RETRY_MS
+            self._settle(has_moved=True)
+
+    def _settle(self, has_moved: bool = False) -> None:
+        """
+        Wake the machine and apply the leader's commands, until nothing is left. Then tell the listeners.
+
+        :raises RuntimeError: one of these methods has raised an exception, or there is no end.
+        """
+        try:
+            self.typed.bug = None
+            for _ in range(MAX_ROUNDS):
+                is_busy, has_moved = self._step(has_moved), False
+                self._require_no_bug()
+                if not is_busy:
+                    return
+            raise RuntimeError(
+                f"{type(self.typed.machine).__name__} always has something to do; after wake, wake_at must return a "
+                "later time, and an @on_leader method must return None after its command"
+            )
+        finally:
+            self.notify()
+
+    def _step(self, has_moved: bool) -> bool:
+        """Apply the next entry that a leader would append by itself. Return False if there is none."""
+        if has_moved or ((left_ms := self.until_timer_ms()) is not None and left_ms <= 0):
+            self._index += 1
+            self.typed.advance(self._index, self._began_ms + self._elapsed_ms, self._elapsed_ms)
+            return True
+        self._leader_ms += PROPOSAL_PAUSE_MS
+        entry = self.typed.next_command(self._leader_ms)
+        if entry is not None:
+            self._apply(entry)
+        return entry is not None
+
+    def _require_no_bug(self) -> None:
+        if self.typed.bug is not None:
+            error, lines = self.typed.bug
+            where = ", ".join([f"{type(error).__name__}: {error}", *lines])
+            raise RuntimeError(f"a timer or an @on_leader method has raised {where}") from error
+
+    # -- waiting
+
+    @contextlib.contextmanager
+    def listening(self, listener: Callable[[], object]) -> Iterator[None]:
+        """Call `listener` whenever a waiting client should look again. It must not block."""
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
+
+    def notify(self) -> None:
+        """Let all waiting clients look again. A signal handler may call this."""
+        for listener in [*self._listeners]:
+            listener()
