@@ -7,10 +7,12 @@ import contextlib
 import logging
 import os
 import pathlib
+import signal
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -22,16 +24,29 @@ from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from txraft import Machine, command, serve
 from txraft.client import AsyncClient, DeferredClient, Remote, connect
 from txraft.errors import Unavailable
-from txraft.parts import Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
-from txraft.parts.jobs import working
+from txraft.parts import JobLost, Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
+from txraft.parts.jobs import state, working
 from txraft.parts.locks import holding
 from txraft.server.embedding import LoopReactor
+from txraft.typed import port
 
 SHORT = seconds(1)
 """A lease that tests can outlast."""
 
 
+@dataclass
+class Picky:
+    """Can be made, but not decoded."""
+
+    value: Any
+
+    def __post_init__(self) -> None:
+        if self.value == "refused":
+            raise KeyError("not this one")
+
+
 class Shop(Machine):
+    picky: Jobs[Picky]
     orders: list[str]
     mails: Jobs[str]
     locks: Locks
@@ -53,6 +68,16 @@ class Shop(Machine):
     @command
     def put_a_number(self, queue: str) -> None:
         self.mails.put(17, queue=queue, attempts=1)
+
+    @command
+    def put_spoiled(self, queue: str, how: str) -> None:
+        payload = Picky(None)
+        payload.value = {"half an emoji": "\ud83d", "large": "x" * 300_000, "an object": Ellipsis}.get(how, how)
+        self.picky.put(payload, queue=queue, attempts=1)
+
+    @command
+    def sent(self, id: int, token: int) -> None:
+        self.orders.append(self.mails.complete(id, token))
 
     @command
     def rob(self, name: str) -> None:
@@ -622,6 +647,226 @@ def test_a_loop_ends_with_an_error_when_its_client_is_closed(server: Server, nam
             loop = pool.submit(list, shop.mails.work(name))
             wait_until(lambda: idle(server, name), "it is idle")
         assert isinstance(loop.exception(DEADLINE_S), Unavailable)
+
+
+@pytest.mark.parametrize("how", ["half an emoji", "large", "an object", "refused"])
+def test_a_payload_that_cannot_be_delivered_fails_its_attempt(shop: Shop, name: str, how: str, records, monkeypatch):
+    monkeypatch.setattr(port, "MAX_RESULT_BYTES", 200_000)
+    for each in (how, "first", how, "second"):
+        shop.put_spoiled(name, each)
+    seen = []
+    for job in shop.picky.work(name):
+        with job:
+            seen.append(job.payload.value)
+        if len(seen) == 2:
+            break
+    listed = [(each.state, each.error.partition(":")[0]) for each in shop.picky.listing(name)]
+    assert (seen, listed) == (["first", "second"], [("failed", "the payload can't be delivered")] * 2)
+    assert shop.picky.drop_all(name) == 2
+
+
+def spoil_calls(monkeypatch, spoil: Callable[[str], object]) -> None:
+    """Let a function see the name of each method that a helper has called, before the helper gets the result."""
+    real = Remote.call
+
+    async def call(remote: Remote, method: Any, /, *args: object) -> object:
+        result = await real(remote, method, *args)
+        spoil(method.method.__name__.rpartition(".")[2])
+        return result
+
+    monkeypatch.setattr(Remote, "call", call)
+
+
+def test_a_payload_that_never_arrives_in_time_fails_its_attempt(shop: Shop, name: str, records, monkeypatch) -> None:
+    def time_out(method: str) -> None:
+        if method == "job_of":
+            raise Unavailable("no answer in time")
+
+    shop.mails.put("x" * 100_000, queue=name, attempts=1)
+    shop.mails.put("a", queue=name)
+    spoil_calls(monkeypatch, time_out)
+    assert (next(iter(shop.mails.work(name))).payload, counts(shop, name)) == ("a", (1, 0, 1))
+
+
+def test_a_payload_that_takes_half_the_lease_to_arrive_is_worked_on(shop: Shop, name: str, monkeypatch) -> None:
+    shop.mails.put("x" * 100_000, queue=name)
+    slow = SlowAnswers(monkeypatch, Jobs.renew)
+    slow.DELAY_S = 0
+
+    def take_long(method: str) -> None:
+        slow.now += 60 * (method == "job_of")
+        assert slow.now < 100, "the worker has claimed the job again"
+
+    spoil_calls(monkeypatch, take_long)
+    with contextlib.closing(iter(shop.mails.work(name, lease=slow.LEASE))) as loop, next(loop) as job:
+        seen = job.attempt, job.is_held
+    assert (seen, counts(shop, name)) == ((1, True), (0, 0, 0))
+
+
+def test_an_exception_of_a_signal_handler_is_not_blamed_on_the_payload(shop: Shop, name: str, monkeypatch) -> None:
+    def interrupt_once(method: str) -> None:
+        if errors:
+            raise errors.pop()
+
+    errors = [InterruptedError("shut down")]
+    shop.mails.put("a", queue=name, attempts=1)
+    spoil_calls(monkeypatch, interrupt_once)
+    with pytest.raises(InterruptedError):
+        next(iter(shop.mails.work(name)))
+    assert counts(shop, name) == (1, 0, 0)
+
+
+def test_a_command_completes_a_job_and_its_worker_has_no_complaint(shop: Shop, name: str, records) -> None:
+    for payload in "ab":
+        shop.mails.put(payload, queue=name, attempts=2, backoff=timedelta())
+    finished, seen = shop.mails.totals().finished, []
+    for job in shop.mails.work(name):
+        with job:
+            seen.append((job.payload, job.is_last_attempt))
+            if seen[-1] == ("b", False):
+                shop.mails.fail(job.id, job.token, "as if the lease had ended")
+            shop.sent(job.id, job.token)
+        if job.is_last_attempt:
+            break
+    assert seen == [("a", False), ("b", False), ("b", True)]
+    assert ([each.exc_info[0] for each in records], shop.mails.totals().finished - finished) == ([JobLost], 2)
+
+
+async def work_on(server: Server, queue: str, body: Callable[[Any], Awaitable[object]]) -> None:
+    """Work until a job's body returns something."""
+    async with AsyncClient(Shop, server.address) as client:
+        is_done = None
+        async for job in client.part(Shop.mails).work(queue, lease=timedelta(days=1)):
+            async with job:
+                is_done = await body(job)
+            if is_done:
+                break
+
+
+def test_a_program_that_ends_after_break_gives_the_next_job_back(server: Server, shop: Shop, name: str, monkeypatch):
+    monkeypatch.setattr(working, "PREFETCHED_S", 1000)
+    for payload in "ab":
+        shop.mails.put(payload, queue=name, attempts=1)
+    asyncio.run(work_on(server, name, lambda job: asyncio.sleep(0, True)))
+    wait_until(lambda: counts(shop, name) == (1, 0, 0), "the job is back")
+
+
+def test_a_loop_that_nothing_ends_gives_the_next_job_back_at_the_exit(shop: Shop, name: str, monkeypatch) -> None:
+    monkeypatch.setattr(working, "PREFETCHED_S", 1000)
+    for payload in "ab":
+        shop.mails.put(payload, queue=name, attempts=1)
+    with contextlib.closing(iter(shop.mails.work(name))) as loop:
+        with next(loop):
+            pass
+        working._leave_at_exit()
+        assert counts(shop, name) == (1, 0, 0)
+
+
+def test_a_job_that_is_done_when_its_client_closes_is_finished(server: Server, shop: Shop, name: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            async for job in client.part(Shop.mails).work(name, lease=timedelta(days=1)):
+                async with job:
+                    await client.__aexit__()
+
+    shop.mails.put("a", queue=name)
+    with pytest.raises(Unavailable):
+        asyncio.run(main())
+    wait_until(lambda: counts(shop, name) == (0, 0, 0), "the job is finished")
+
+
+def test_a_cancellation_of_the_jobs_own_fails_the_attempt_and_the_loop_goes_on(server, shop, name, records) -> None:
+    async def body(job: Any) -> bool:
+        if job.payload == "task":
+            (task := asyncio.create_task(asyncio.Event().wait())).cancel()
+            await task
+        elif job.payload == "caught":
+            # Like a library that forgets `uncancel`.
+            asyncio.current_task().cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+        elif job.payload != "last":
+            raise BaseExceptionGroup("", [asyncio.CancelledError()]) if job.payload == "group" else CancelledError()
+        return job.payload == "last"
+
+    for payload in ("task", "caught", "task", "group", "twisted", "last"):
+        shop.mails.put(payload, queue=name, attempts=1)
+    asyncio.run(work_on(server, name, body))
+    assert [each.payload for each in shop.mails.listing(name)] == ["task", "task", "group", "twisted"]
+
+
+def test_a_blocking_loop_goes_on_after_a_cancellation_in_its_job(shop: Shop, name: str, records) -> None:
+    shop.mails.put("a", queue=name, backoff=timedelta())
+    for job in shop.mails.work(name):
+        with job:
+            if job.attempt == 2:
+                break
+            raise asyncio.CancelledError
+    assert (job.attempt, counts(shop, name)) == (2, (0, 0, 0))
+
+
+@pytest.mark.parametrize("where", ["main task", "task that outlives its client"])
+def test_ctrl_c_under_asyncio_uses_no_attempt(server: Server, shop: Shop, name: str, where: str) -> None:
+    async def body(job: Any) -> None:
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.Event().wait()
+
+    async def work(client: Any) -> None:
+        async for job in client.part(Shop.mails).work(name, lease=timedelta(days=1)):
+            async with job:
+                await body(job)
+
+    async def in_the_background() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            await asyncio.wait([asyncio.create_task(work(client))])
+
+    shop.mails.put("a", queue=name, attempts=1)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            asyncio.run(work_on(server, name, body) if where == "main task" else in_the_background())
+    finally:
+        signal.signal(signal.SIGINT, before)
+    wait_until(lambda: counts(shop, name)[1] == 0, "the job has ended")
+    assert counts(shop, name) == (1, 0, 0)
+
+
+@pytest.mark.parametrize(("is_stopped", "expected"), [(True, (1, 0, 0)), (False, (0, 0, 1))])
+def test_a_timeout_around_the_job_uses_an_attempt_unless_the_worker_is_stopped(
+    server: Server, shop: Shop, name: str, is_stopped: bool, expected: tuple[int, ...]
+) -> None:
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            async for job in (worker := client.part(Shop.mails).work(name)):
+                if is_stopped:
+                    worker.stop()
+                async with asyncio.timeout(0), job:
+                    await asyncio.Event().wait()
+
+    shop.mails.put("a", queue=name, attempts=1)
+    with pytest.raises(TimeoutError):
+        asyncio.run(main())
+    assert counts(shop, name) == expected
+
+
+def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(server, shop, name, monkeypatch) -> None:
+    def queues() -> set[str]:
+        return {each.name for each in shop.mails.overview(1000)}
+
+    monkeypatch.setattr(state, "QUIET", seconds(0.05))
+    worker, claims = shop.mails.work(name), []
+    spoil_calls(monkeypatch, claims.append)
+    with ThreadPoolExecutor(1) as pool:
+        loop = pool.submit(list, worker)
+        try:
+            wait_until(lambda: claims.count("claim_next") > 2, "it has answered twice")
+            assert name in queues()
+        finally:
+            worker.stop()
+        assert loop.result(DEADLINE_S) == []
+    monkeypatch.setattr(state, "ROLL_CALL", seconds(0.05))
+    shop.mails.claim("dead", queue=name)
+    wait_until(lambda: name not in queues(), "the queue ends")
 
 
 def test_a_schedule_gets_its_slots_from_the_leader(shop: Shop) -> None:
