@@ -39,6 +39,7 @@ class Server:
     """How clients connect, if the server needs TLS."""
     metrics_port: int = 0
     admin_port: int = 0
+    api_port: int = 0
 
     def connected(self) -> socket.socket:
         """Return a new connection to the port for clients."""
@@ -98,6 +99,7 @@ def cluster(
     prelude: str = "",
     has_metrics: bool = False,
     has_admin: bool = False,
+    has_api: bool = False,
 ) -> Iterator[list[Server]]:
     """
     Start a new cluster, with the kv machine unless `settings` name another one.
@@ -108,9 +110,10 @@ def cluster(
     :param prelude: Python code that each server runs first.
     :param has_metrics: whether each server has a `metrics_port`.
     :param has_admin: whether each server has an admin port.
+    :param has_api: whether each server has an `api_port`.
     """
-    ports = free_ports(4 * size)
-    rpc_ports = ports[1::4]
+    ports = free_ports(5 * size)
+    rpc_ports = ports[1::5]
     members = ",".join(f"127.0.0.1:{port}" for port in rpc_ports)
     lines = [f"servers={members}", "interface=127.0.0.1", settings]
     servers: list[Server] = []
@@ -119,16 +122,18 @@ def cluster(
         if encrypts:
             write_certificates(str(certs), [f"127.0.0.1:{port}" for port in rpc_ports], ["client"])
         try:
-            for first in range(0, len(ports), 4):
-                client_port, rpc_port, metrics_port, admin_port = ports[first : first + 4]
+            for first in range(0, len(ports), 5):
+                client_port, rpc_port, metrics_port, admin_port, api_port = ports[first : first + 5]
                 own_lines = [f"{port_key}={client_port}", f"rpc_port={rpc_port}", *lines]
                 own_lines += [f"tls_dir={certs / f'127.0.0.1:{rpc_port}'}"] if encrypts else []
                 own_lines += [f"metrics_port={metrics_port}"] if has_metrics else []
+                own_lines += [f"api_port={api_port}"] if has_api else []
                 own_lines += [f"http_server_port={admin_port if has_admin else 'off'}"]
                 servers.append(
                     _start(pathlib.Path(name).absolute() / str(client_port), client_port, own_lines, prelude)
                 )
                 servers[-1].metrics_port, servers[-1].admin_port = metrics_port, admin_port
+                servers[-1].api_port = api_port
                 servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)
             yield servers
         finally:

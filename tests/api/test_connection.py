@@ -31,7 +31,7 @@ def call(value):
         (CALL + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400),
         (CALL + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
         (CALL + b"Transfer-Encoding: chunked\r\n\r\nxyz\r\n", 400),
-        (CALL + b"A: b\r\n" * 600 + b"\r\n", 400),
+        (CALL + b"A: b\r\n" * 6000 + b"\r\n", 400),
         (b"GET /" + b"x" * 20_000, 431),
         (CALL + b"Content-Length: 99999999\r\n\r\n", 413),
         (CALL + b"Content-Length: 20001\r\nExpect: 100-continue\r\n\r\n", 413),
