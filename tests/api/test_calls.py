@@ -451,3 +451,13 @@ def test_the_document_has_the_docstrings_and_describes_the_answers(bank):
     schema = document["components"]["responses"][name]["content"]["application/problem+json"]["schema"]
     jsonschema.validate(raised.json, schema | {"components": document["components"]})
     assert "notes" not in json.dumps(document)
+
+
+def test_the_document_describes_a_tuple():
+    ports = serving(Awkward)
+    document = ports.ask("GET", "/openapi.json").json
+    schema = document["paths"]["/call/rows"]["post"]["responses"]["200"]["content"]["application/json"]["schema"]
+    validator = jsonschema.Draft202012Validator(schema | {"components": document["components"]})
+    result = ports.ask("POST", "/call/rows", {"point": [1], "pair": ["a", "red"]}).json
+    assert result == [[1, 0], ["a", "red"]]
+    assert (validator.is_valid(result), validator.is_valid(result[::-1])) == (True, False)

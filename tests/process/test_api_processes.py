@@ -26,6 +26,22 @@ pytestmark = [pytest.mark.long, pytest.mark.process]
 ROOT = pathlib.Path(__file__).parents[2]
 BANK, SHOP = ROOT / "examples" / "bank", ROOT / "examples" / "shop"
 
+SCHEMATHESIS = """
+# A method may raise an exception, and Schemathesis repeats keys with other arguments.
+[checks.positive_data_acceptance]
+expected-statuses = ["2xx", "409", "422"]
+
+# No schema can say what a cron expression or a time zone is.
+[[operations]]
+include-path = "/call/schedule.add"
+checks.positive_data_acceptance.enabled = false
+
+# These return tuples. Schemathesis 4.32 rewrites `prefixItems` in a response's schema, and then refuses its own result.
+[[operations]]
+include-path-regex = "/call/(rows|mails.claim_next|mails.finish_and_claim)$"
+checks.response_schema_conformance.enabled = false
+"""
+
 
 def post(port, name, arguments, **headers):
     """Return the status and the JSON, or 0 and None if the connection fails."""
@@ -159,15 +175,16 @@ def test_a_wrong_configuration_is_refused_with_its_line(tmp_path, settings, word
 @pytest.mark.skipif(not shutil.which("schemathesis"), reason="needs the program schemathesis")
 @pytest.mark.parametrize(
     ("machine", "path", "settings"),
-    [("shop:Shop", SHOP, ["api_parts=mails,locks,schedule"]), ("tests.support.awkward:Awkward", ROOT, [])],
-    ids=["shop", "awkward"],
+    [
+        ("shop:Shop", SHOP, []),
+        ("shop:Shop", SHOP, ["api_parts=mails,locks,schedule"]),
+        ("tests.support.awkward:Awkward", ROOT, []),
+    ],
+    ids=["shop", "parts", "awkward"],
 )
 def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_schema(tmp_path, machine, path, settings):
-    # It repeats keys with other arguments, and a method may refuse what no schema describes.
-    (tmp_path / "schemathesis.toml").write_text(
-        '[checks.positive_data_acceptance]\nexpected-statuses = ["2xx", "409", "422"]\n'
-    )
-    with one_server(tmp_path, machine, path, *settings) as url:
+    (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS)
+    with one_server(tmp_path, machine, path, "idempotency_age=1s", *settings) as url:
         options = "--checks all --max-examples 50 --seed 1 --generation-database none --suppress-health-check all"
         command = ["schemathesis", "run", f"{url}/openapi.json", *options.split()]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1500)

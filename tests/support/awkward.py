@@ -42,40 +42,58 @@ class Dog(msgspec.Struct, tag=True):
     born: dt.date
 
 
+@dataclass
+class Echo:
+    whole: int = 0
+    fraction: float = 0.0
+    exact: Decimal = Decimal()
+    at: dt.datetime | None = None
+    clock: dt.time | None = None
+    span: dt.timedelta | None = None
+    by_int: dict[int, bytes] = field(default_factory=dict)
+    by_id: dict[UUID, bool] = field(default_factory=dict)
+    tree: Tree | None = None
+    pet: Cat | Dog | None = None
+    text: str = ""
+    data: bytes = b""
+    options: Options | None = None
+    ids: frozenset[int] = frozenset()
+
+
 class Awkward(Machine):
     """Returns its arguments."""
 
-    calls: int
+    @command
+    def numbers(self, whole: int, fraction: float, exact: Decimal) -> Echo:
+        return Echo(whole, fraction, exact)
 
     @command
-    def numbers(self, whole: int, fraction: float, exact: Decimal) -> tuple[int, float, Decimal]:
-        self.calls += 1
-        return whole, fraction, exact
+    def times(self, at: dt.datetime, clock: dt.time, span: dt.timedelta) -> Echo:
+        return Echo(at=at, clock=clock, span=span)
 
     @command
-    def times(self, at: dt.datetime, clock: dt.time, span: dt.timedelta) -> tuple[dt.datetime, dt.time, dt.timedelta]:
-        return at, clock, span
+    def keys(self, by_int: dict[int, bytes], by_id: dict[UUID, bool]) -> Echo:
+        return Echo(by_int=by_int, by_id=by_id)
 
     @command
-    def keys(self, by_int: dict[int, bytes], by_id: dict[UUID, bool]) -> tuple[dict[int, bytes], dict[UUID, bool]]:
-        return by_int, by_id
-
-    @command
-    def records(self, tree: Tree, pet: Cat | Dog | None = None, *, at: Point = Point(1)) -> tuple[Tree, Point]:  # noqa: B008
-        self.calls += 1
-        return tree, at
+    def records(self, tree: Tree, pet: Cat | Dog | None = None, *, at: Point = Point(1)) -> Echo:  # noqa: B008
+        return Echo(at.x, at.y, tree=tree, pet=pet)
 
     @command
     def anything(self, value: Any = None) -> Any:
         return value
 
     @query
-    def plain(self, text: str, data: bytes, mode: Literal["a", 2] = "a", flag: bool | None = None) -> tuple[str, bytes]:
-        return text, data
+    def plain(self, text: str, data: bytes, mode: Literal["a", 2] = "a", flag: bool | None = None) -> Echo:
+        return Echo(text=text, data=data)
 
     @query
-    def nested(self, options: Options, ids: frozenset[int] = frozenset()) -> tuple[Options, frozenset[int]]:
-        return options, ids
+    def nested(self, options: Options, ids: frozenset[int] = frozenset()) -> Echo:
+        return Echo(options=options, ids=ids)
+
+    @query
+    def rows(self, point: Point, pair: tuple[str, Colour]) -> tuple[Point, tuple[str, Colour]]:
+        return point, pair
 
     @query
     def divide(self, top: float, bottom: float) -> float:

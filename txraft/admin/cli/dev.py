@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import os
 import pathlib
 import shlex
@@ -23,8 +24,9 @@ from twisted.python.failure import Failure
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client import Answer, Asker
+from txraft.config.keys import KEYS
 from txraft.config.plugins import find_state_machine
-from txraft.config.sources import PREFIX
+from txraft.config.sources import PREFIX, plain_name
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
@@ -35,6 +37,7 @@ from txraft.typed.versions import methods_of
 from txraft.util.clock import use_monotonic_clock
 
 LAST_PORT = 65535
+BASE_PORT, API_PORT = 8877, 8080
 OPERATOR = "operator"
 """Name of the certificate for clients and operators."""
 POLL_S = 0.1
@@ -80,10 +83,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--base-port",
         type=int,
-        default=8877,
+        default=BASE_PORT,
         metavar="PORT",
         help="port for clients of the first server; the next servers use the next ports. Ports between servers are 100 "
-        "higher, admin ports 200 higher (default: 8877)",
+        "higher, admin ports 200 higher (default: 8877). For calls over HTTP, a typed machine gets the first free "
+        "ports from 8080 on, or with this option, from 300 higher; --set api_port= names another first one, or off",
     )
     parser.add_argument(
         "--tls",
@@ -117,6 +121,10 @@ def run(options: argparse.Namespace) -> int:
         plugin = find_checked(options.machine)
         servers = plan_servers(options.dir, options.nodes, options.base_port)
         check_ports(servers)
+        settings = options.set
+        if isinstance(plugin, TypedPlugin):
+            servers = with_api_ports(servers, settings)
+            settings = [each for each in settings if not _names_api_port(each)]
         is_used = any(os.path.exists(server.config_path) for server in servers)
         write_configurations(options.dir, servers, options.machine, plugin, options.tls)
         tls_dir = os.path.join(options.dir, "certs", OPERATOR) if options.tls else None
@@ -127,7 +135,7 @@ def run(options: argparse.Namespace) -> int:
     asker = Asker(make_http(reactor), reactor)
     advice = how_to_connect(options.machine, plugin, servers, tls_dir)
     afresh = f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(options.dir)}" if is_used else ""
-    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, options.set, options.verbose)
+    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, settings, options.verbose)
     stop_with_terminal(reactor)
     reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)
@@ -167,7 +175,7 @@ def how_to_connect(
     texts = []
     operator = f"raftctl members --server 127.0.0.1:{servers[0].http_port}"
     if isinstance(plugin, TypedPlugin):
-        texts.append(how_to_call(machine, plugin, servers, tls_dir))
+        texts += [*how_to_call_over_http(plugin, servers, tls_dir), how_to_call(machine, plugin, servers, tls_dir)]
     elif tls_dir is not None and plugin.name == "kv":
         certificate, key, authority = map(shlex.quote, own_files(tls_dir))
         texts.append(
@@ -203,6 +211,20 @@ def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tl
     )
 
 
+def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> list[str]:
+    """Return a text that shows the servers' `api_port`, or nothing if it is off."""
+    if not servers[0].api_port:
+        return []
+    url = f"127.0.0.1:{servers[0].api_port}"
+    if tls_dir is not None:
+        certificate, key, authority = map(shlex.quote, own_files(tls_dir))
+        url = f"--cacert {authority} --cert {certificate} --key {key} https://{url}"
+    own = [method for method in methods_of(plugin.machine) if "." not in method.__name__]
+    path = f"/call/{max(own, key=is_command).__name__} --json '{{...}}'" if own else "/openapi.json"
+    ports = ", ".join(str(server.api_port) for server in servers)
+    return [f"Call it over HTTP, on any of the ports {ports}. /openapi.json has the methods.\n\n    curl {url}{path}\n"]
+
+
 def handle_ctrl_c(reactor: Any, handle: Callable[[], None]) -> None:
     """Replace the handler that a running reactor has installed. If SIGINT is ignored, it stays so."""
     if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
@@ -227,13 +249,14 @@ def stop_with_terminal(reactor: Any) -> None:
 
 @attrs.frozen
 class Server:
-    """One server of the cluster. All of its ports are on 127.0.0.1."""
+    """One server of the cluster. All of its ports are on 127.0.0.1. `api_port` is 0 if it has none."""
 
     name: str
     config_path: str
     client_port: int
     rpc_port: int
     http_port: int
+    api_port: int = 0
 
     @property
     def log_path(self) -> str:
@@ -257,6 +280,30 @@ def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
         Server(f"n{number}", os.path.join(directory, f"n{number}", "raft.conf"), port, port + 100, port + 200)
         for number, port in enumerate(range(base_port, base_port + count), start=1)
     ]
+
+
+def with_api_ports(servers: Sequence[Server], settings: Sequence[str]) -> list[Server]:
+    """
+    Give each server a free `api_port`. Other programs like 8080, too, so it may differ from run to run.
+
+    :param settings: `key=value`. With `api_port`, that port is the first, and must be free.
+    :raises ValueError: it isn't, or there aren't enough ports.
+    """
+    base_port = servers[0].client_port
+    first = API_PORT if base_port == BASE_PORT else min(base_port + 300, LAST_PORT - 1000)
+    chosen = [each.partition("=")[2].strip() for each in settings if _names_api_port(each)]
+    if chosen and not (first := KEYS["api_port"].parse("api_port", chosen[-1] or "off")):
+        return [*servers]
+    own = {port for server in servers for port in (server.client_port, server.rpc_port, server.http_port)}
+    free = (port for port in range(first, LAST_PORT + 1) if port not in own and not _why_taken(port))
+    ports = [*itertools.islice(free, len(servers))]
+    if len(ports) < len(servers) or (chosen and ports[0] != first):
+        raise ValueError(f"api_port={first} is in use, or too high; choose another one with --set api_port=PORT")
+    return [attrs.evolve(server, api_port=port) for server, port in zip(servers, ports, strict=True)]
+
+
+def _names_api_port(setting: str) -> bool:
+    return plain_name(setting.partition("=")[0].strip()) == "api_port"
 
 
 def config_text(
@@ -331,11 +378,16 @@ def check_ports(servers: Sequence[Server]) -> None:
     """
     for server in servers:
         for port in (server.client_port, server.rpc_port, server.http_port):
-            try:
-                socket.create_server(("127.0.0.1", port)).close()
-            except OSError as error:
-                reason = os.strerror(error.errno or 0)
-                raise ValueError(f"port {port}, for {server.name}: {reason}; choose another --base-port") from error
+            if reason := _why_taken(port):
+                raise ValueError(f"port {port}, for {server.name}: {reason}; choose another --base-port")
+
+
+def _why_taken(port: int) -> str:
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError as error:
+        return os.strerror(error.errno or 0)
+    return ""
 
 
 # -- processes
@@ -426,7 +478,10 @@ class DevCluster:
         return Deferred.fromCoroutine(self._show_leader())
 
     def _arguments(self, process: ServerProcess) -> list[str]:
-        return ["-n", "--pidfile=", "raftcore", "--config", process.server.config_path, *self._settings]
+        server = process.server
+        # Not in raft.conf, which must stay the same from run to run.
+        api_port = ["--set", f"api_port={server.api_port}"] if server.api_port else []
+        return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *self._settings, *api_port]
 
     async def _show_leader(self) -> None:
         deadline = self._reactor.seconds() + LEADER_TIMEOUT_S
