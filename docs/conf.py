@@ -38,6 +38,7 @@ NAVIGATION = {
         "redis",
         "typed-machine",
         "shell",
+        "http",
         "json",
         "deploy",
         "clients",

@@ -8,6 +8,7 @@ from twisted.internet.task import deferLater
 
 from tests.support.migrating import bank, bank_v1
 from tests.support.seeds import seeds
+from tests.support.simulated_api import Ports
 from tests.support.simulated_clients import Network
 from txraft import migration
 from txraft.client.driver import result_of
@@ -352,3 +353,21 @@ def test_each_acknowledged_deposit_survives_faults_in_every_phase(seed):
     expected = {"ann": 502_000} | {each.name: 100 * each.total for each in depositors if each.total}
     assert [replica.machine.cents for replica in world.replicas()] == [expected] * 3
     assert not any(node.failure for node in world.cluster.running())
+
+
+def test_an_idempotency_key_outlives_a_migration():
+    world = World()
+    ports = Ports(world.cluster)
+    world.cluster.on_start = lambda server: (world.network._open_port(server), ports.open(server))
+
+    def deposit(key, amount):
+        return ports.ask("POST", "/call/deposit", {"name": "ann", "amount": amount}, Idempotency_Key=key).json
+
+    world.deploy_all(OLD)
+    world.run(2)
+    assert deposit("before", 3000) == 8020
+    world.deploy_all(NEW)
+    world.wait(lambda: world.versions() == {NEW.version})
+    world.run(2)
+    # The new class would refuse that amount.
+    assert [deposit("before", 3000), deposit("after", 1)] == [8020, 8021]

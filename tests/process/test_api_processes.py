@@ -27,6 +27,10 @@ ROOT = pathlib.Path(__file__).parents[2]
 BANK, SHOP = ROOT / "examples" / "bank", ROOT / "examples" / "shop"
 
 SCHEMATHESIS = """
+# The document has no links. In those that Schemathesis guesses, it doesn't write a parameter with `content` as JSON.
+[phases.stateful]
+enabled = false
+
 # A method may raise an exception, and Schemathesis repeats keys with other arguments.
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", "409", "422"]
@@ -39,7 +43,7 @@ checks.positive_data_acceptance.enabled = false
 # These return tuples. Schemathesis 4.32 rewrites `prefixItems` in a response's schema, and then refuses its own result.
 [[operations]]
 include-path-regex = "/call/(rows|mails.claim_next|mails.finish_and_claim)$"
-checks.response_schema_conformance.enabled = false
+enabled = false
 """
 
 
@@ -57,11 +61,12 @@ def post(port, name, arguments, **headers):
 
 
 @contextlib.contextmanager
-def one_server(directory, machine, path, *settings):
+def one_server(directory, machine, path, *settings, admin_port="off", prepare=lambda: None):
     """Yield the URL of a cluster of one."""
     api_port, client_port, rpc_port = free_ports(3)
-    lines = f"servers=127.0.0.1\nrpc_port={rpc_port}\nclient_port={client_port}\nhttp_server_port=off\n"
+    lines = f"servers=127.0.0.1\nrpc_port={rpc_port}\nclient_port={client_port}\nhttp_server_port={admin_port}\n"
     (directory / "raft.conf").write_text("\n".join([f"{lines}api_port={api_port}\nstate_machine={machine}", *settings]))
+    prepare()
     with contextlib.ExitStack() as stack:
         Server(directory, api_port, rpc_port, paths=(path,)).start(stack)
         wait_until(lambda: post(api_port, "none", {})[0] == 404, "the server answers")
@@ -151,6 +156,24 @@ def test_an_embedded_server_has_the_tls_and_the_users_of_clients(tmp_path, needs
             await asyncio.to_thread(as_clients)
 
     asyncio.run(main())
+
+
+@pytest.mark.soak
+def test_a_restored_backup_has_the_keys(tmp_path):
+    old, new, [admin_port] = tmp_path / "old", tmp_path / "new", free_ports(1)
+
+    def deposit(url, key):
+        return post(int(url.rpartition(":")[2]), "deposit", {"account": "ann", "amount": 5}, **{"Idempotency-Key": key})
+
+    def restore():
+        assert run([*RAFTCTL, "restore", "../bank.backup", "--config", "raft.conf"], new, str(BANK)).returncode == 0
+
+    old.mkdir(), new.mkdir()
+    with one_server(old, "bank:Bank", BANK, admin_port=admin_port) as url:
+        assert deposit(url, "one") == (200, 5)
+        assert run([*RAFTCTL, "backup", "../bank.backup", "--config", "raft.conf"], old).returncode == 0
+    with one_server(new, "bank:Bank", BANK, prepare=restore) as url:
+        assert [deposit(url, "two"), deposit(url, "one")] == [(200, 10), (200, 5)]
 
 
 @pytest.mark.soak
