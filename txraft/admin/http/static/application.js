@@ -5,6 +5,7 @@ import { ask, byId, duration, make, number, write } from "./common.js";
 import { showDoc } from "./forms.js";
 import { showMethods } from "./methods.js";
 import { showState } from "./state.js";
+import { hasDatabase, showTables } from "./tables.js";
 
 const PAUSE_MS = 1000;
 const RETRY_MS = 5000;
@@ -77,7 +78,10 @@ async function describe() {
   const version = JSON.stringify([health.machine, counts.map((each) => each.name)]);
   if (version === asked.version && Date.now() < asked.retryAt) return;
   const mine = (asked = { version, retryAt: Infinity, refusal: asked.refusal });
-  const answer = await ask("/v1/methods", {}, AbortSignal.timeout(RETRY_MS)).catch((error) => error);
+  const signal = AbortSignal.timeout(RETRY_MS);
+  const answer = await ask("/v1/methods", {}, signal)
+    .then(async (found) => ({ ...found, hasDatabase: await hasDatabase(signal) }))
+    .catch((error) => error);
   if (asked !== mine) return;
   asked.refusal = answer instanceof Error ? answer : null;
   if (asked.refusal) {
@@ -85,6 +89,7 @@ async function describe() {
   } else {
     const isFirst = !about;
     about = answer;
+    byId("views").querySelector("[href='#tables']").hidden = !about.hasDatabase;
     if (isFirst) showView();
   }
   show();
@@ -104,13 +109,14 @@ function show() {
 function showView() {
   if (!about) return;
   const [wanted, query] = location.hash.slice(1).split("?");
-  const view = ["state"].includes(wanted) ? wanted : "methods";
+  const view = ["state", "tables"].includes(wanted) ? wanted : "methods";
   for (const link of byId("views").children) {
     const isShown = link.hash === `#${view}`;
     byId(`${link.hash.slice(1)}-view`).hidden = !isShown;
     link.ariaCurrent = isShown ? "page" : null;
   }
   if (view === "state") showState(new URLSearchParams(query), about);
+  if (view === "tables") showTables(new URLSearchParams(query));
 }
 
 addEventListener("hashchange", showView);

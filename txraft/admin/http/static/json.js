@@ -5,6 +5,8 @@ import { element, make, number } from "./common.js";
 export const MAX_SHOWN = 100_000;
 const MAX_LINE = 60;
 const MAX_INDENT = 20;
+/** A text, which may be cut off; a number or a word; or a single sign. */
+const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[^\s"[\]{},:]+|\S/g;
 
 /** Return an element with the JSON. If that is very long, it has the beginning, and the `advice`. */
 export function showJson(json, advice) {
@@ -14,8 +16,18 @@ export function showJson(json, advice) {
   return make("div", {}, shown, element("p", note, { className: "quiet" }));
 }
 
+/** Return the JSON of each value in an array of flat arrays. */
+export function cellsOf(json) {
+  const rows = [];
+  for (const [token] of json.slice(1).matchAll(TOKEN)) {
+    if (token === "[") rows.push([]);
+    else if (token !== "]" && token !== ",") rows.at(-1).push(token);
+  }
+  return rows;
+}
+
 /** Return JSON, or its beginning, with one item on each line. Short arrays and objects stay on one line. */
-export function indented(json) {
+function indented(json) {
   const levels = [{ items: [""] }];
   const close = (bracket) => {
     const { opening, items } = levels.pop(), flat = opening + items.join(", ") + bracket;
@@ -23,7 +35,7 @@ export function indented(json) {
     add(flat.length <= MAX_LINE ? flat : opening + inner + items.join(`,${inner}`) + (bracket && outer + bracket));
   };
   const add = (text) => levels.at(-1).items.push(levels.at(-1).items.pop() + text);
-  for (const [token] of json.matchAll(/"[^"\\]*(?:\\.[^"\\]*)*"?|[^\s"[\]{},:]+|\S/g)) {
+  for (const [token] of json.matchAll(TOKEN)) {
     if (token === "[" || token === "{") levels.push({ opening: token, items: [""] });
     else if (token === "]" || token === "}") close(token);
     else if (token === ",") levels.at(-1).items.push("");

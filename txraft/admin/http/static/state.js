@@ -14,7 +14,7 @@ export const showState = (query, about) => browser.show(query, about.name);
 
 const isCut = (item) => item.preview.endsWith("...");
 
-async function load(path, offset, signal) {
+async function load({ path, offset }, signal) {
   const page = await ask("/v1/state/page", { path, offset, count: PAGE }, signal);
   jump.hidden = !(page.size > PAGE);
   if (page.size === null) {
@@ -44,7 +44,7 @@ async function beginningOf(path, signal) {
 
 jump.addEventListener("submit", (event) => {
   event.preventDefault();
-  browser.go([...browser.path, byId("key").value]);
+  location.hash = addressOf("state", [...browser.path, byId("key").value]);
   byId("state-view").querySelector(".content").focus();
   jump.reset();
 });
