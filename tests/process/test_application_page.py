@@ -201,3 +201,63 @@ def test_the_key_value_store_gets_its_figures_and_its_address(tmp_path, stack):
     browser.shows("#figures", "keys\n1")
     assert browser.text("#views, #methods-view, #notice") == ""
     assert_is_sound(browser)
+
+
+STORED = '''
+from txraft import Machine, command
+from txraft.parts import Database
+
+class Shop(Machine):
+    db: Database = Database("""
+        CREATE TABLE "odd ""name" (id INTEGER PRIMARY KEY, "<img src=x>" TEXT, anything);
+        CREATE TABLE empty (a TEXT PRIMARY KEY) WITHOUT ROWID;
+        CREATE VIEW ids AS SELECT id FROM "odd ""name";
+    """)
+
+    @command
+    def fill(self, text: str) -> None:
+        values = [2**63 - 1, None, "NULL", b"abc", b"", 0.1, float("inf"), "x" * 5000, bytes(5000), "], [\\\\"]
+        rows = [(text, each) for each in values + [0] * 110]
+        self.db.executemany('INSERT INTO "odd ""name" VALUES (NULL, ?, ?)', rows)
+'''
+
+
+@pytest.mark.soak
+def test_an_operator_browses_the_tables(tmp_path, stack):
+    def column(number):
+        return [each.strip() for each in browser.text(f"#tables-view td:nth-child({number})").split("\n") if each]
+
+    def press(selector, place, text):
+        browser.find(f"#tables-view {selector}").send_keys(Keys.ENTER)
+        browser.shows(f"#tables-view {place}", text)
+
+    browser = stack.enter_context(chromium(tmp_path / "profile"))
+    browser.open(start(tmp_path, stack, STORED), "/application")
+    run(browser, "fill", text=TEXT)
+    browser.shows(f"{row('fill')} .json", "null")
+    browser.find("#views [href='#tables']").click()
+    browser.shows("#tables-view", "table · 120 rows")
+    assert column(1) == ["empty", "ids", 'odd "name']
+    press("tr:nth-child(3) a", ".range", "1\u201350 of 120")
+    long = [f"{'x' * 200}… 5,000 characters", f"{'A' * 32}… 5,000 bytes"]
+    assert column(3)[:10] == [
+        str(2**63 - 1),
+        "NULL",
+        "NULL",
+        "YWJj 3 bytes",
+        "0 bytes",
+        "0.1",
+        "Infinity",
+        *long,
+        "], [\\",
+    ]
+    assert column(2) == [TEXT] * 50 and browser.text("#tables-view .remark").count("NULL") == 1
+    assert_is_sound(browser)
+    press("th a", "[aria-sort=ascending]", "id")
+    press("th a", "[aria-sort=descending]", "id")
+    press("[data-to=last]", ".range", "101\u2013120 of 120")
+    assert column(1) == [*map(str, range(20, 0, -1))]
+    for query, text in (("ids", "1\u201350, and more"), ("ids&offset=100", "120 of 120"), ("empty", "Empty.")):
+        browser.execute_script(f"location.hash = 'tables?path={query}'")
+        browser.shows("#tables-view", text)
+    assert_is_sound(browser)
