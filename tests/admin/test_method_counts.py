@@ -72,7 +72,9 @@ def test_the_token_for_monitoring_gets_no_state_result_argument_or_error_text(ad
     for path in ("/v1/log?payloads=true", "/stat?payloads=true", "/?payloads=true"):
         assert "private key" in admin.ask("GET", path, **OPERATOR).text
         assert admin.ask("GET", path, **MONITOR).code == 403
-    assert {"/v1/methods", "/v1/call", "/v1/watch", "/v1/state", "/v1/state/page"} <= {*CHANGES}
+    assert {"/v1/methods", "/v1/call", "/v1/watch", "/v1/state", "/v1/state/page", "/v1/sql", "/v1/sql/tables"} <= {
+        *CHANGES
+    }
     assert {admin.post(path, {}, **MONITOR).code for path in CHANGES} == {403}
     assert {admin.ask("GET", path).code for path in ("/application", "/v1/counts")} == {401}
 

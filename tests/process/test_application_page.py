@@ -192,6 +192,24 @@ def test_the_page_follows_a_watch_a_lost_server_and_a_token_for_monitoring(tmp_p
 
 
 @pytest.mark.soak
+def test_the_page_follows_a_deployment_and_keeps_what_was_typed(tmp_path, stack):
+    browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, SHOP)
+    browser.open(server, "/application")
+    run(browser, "deposit", account="ann", amount="5")
+    browser.shows(f"{row('deposit')} .json", "5")
+    server.process.terminate()
+    server.process.wait()
+    added = "    version = 2\n\n    @query\n    def accounts(self) -> int:\n        return len(self.balances)\n"
+    (tmp_path / "shop.py").write_text(SHOP + added)
+    server.start(stack)
+    browser.shows("#version", "version 2")
+    run(browser, "accounts")
+    browser.shows(f"{row('accounts')} .json", "1")
+    run(browser, "deposit")
+    browser.shows(f"{row('deposit')} .json", "10")
+
+
+@pytest.mark.soak
 def test_the_key_value_store_gets_its_figures_and_its_address(tmp_path, stack):
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     [server] = start_healthy(make_servers(tmp_path, *CALM, count=1), stack)
@@ -212,6 +230,7 @@ class Shop(Machine):
         CREATE TABLE "odd ""name" (id INTEGER PRIMARY KEY, "<img src=x>" TEXT, anything);
         CREATE TABLE empty (a TEXT PRIMARY KEY) WITHOUT ROWID;
         CREATE VIEW ids AS SELECT id FROM "odd ""name";
+        CREATE VIEW endless AS WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT n FROM c;
     """)
 
     @command
@@ -237,9 +256,9 @@ def test_an_operator_browses_the_tables(tmp_path, stack):
     browser.shows(f"{row('fill')} .json", "null")
     browser.find("#views [href='#tables']").click()
     browser.shows("#tables-view", "table · 120 rows")
-    assert column(1) == ["empty", "ids", 'odd "name']
-    press("tr:nth-child(3) a", ".range", "1\u201350 of 120")
-    long = [f"{'x' * 200}… 5,000 characters", f"{'A' * 32}… 5,000 bytes"]
+    assert column(1) == ["empty", "endless", "ids", 'odd "name']
+    press("tr:nth-child(4) a", ".range", "1\u201350 of 120")
+    long = [f"{'x' * 120}… 5,000 characters", f"{'A' * 16}… 5,000 bytes"]
     assert column(3)[:10] == [
         str(2**63 - 1),
         "NULL",
@@ -260,4 +279,6 @@ def test_an_operator_browses_the_tables(tmp_path, stack):
     for query, text in (("ids", "1\u201350, and more"), ("ids&offset=100", "120 of 120"), ("empty", "Empty.")):
         browser.execute_script(f"location.hash = 'tables?path={query}'")
         browser.shows("#tables-view", text)
+    browser.execute_script("location.hash = 'tables?path=endless&sort=n'")
+    browser.shows("#tables-view", "takes longer than a query may")
     assert_is_sound(browser)

@@ -14,6 +14,8 @@ export const showState = (query, about) => browser.show(query, about.name);
 
 const isCut = (item) => item.preview.endsWith("...");
 
+const rowOfDatabase = ({ key, type }) => [make("a", { href: "#tables" }, key), type, "Its rows are under Tables."];
+
 async function load({ path, offset }, signal) {
   const page = await ask("/v1/state/page", { path, offset, count: PAGE }, signal);
   jump.hidden = !(page.size > PAGE);
@@ -21,7 +23,7 @@ async function load({ path, offset }, signal) {
     const json = isCut(page) ? await beginningOf(path, signal) : page.preview;
     return { content: showJson(json, "`raftctl show` prints all of it."), total: null, note: page.type };
   }
-  const rows = page.items.map((item) => [
+  const rows = page.items.map((item) => item.type === "Database" && item.size === 0 ? rowOfDatabase(item) : [
     make(item.size || item.preview.length > SHORT ? "a" : "span", { href: addressOf("state", [...path, item.key]) }, item.key || '""'),
     item.size === null ? item.type : `${item.type} · ${count(item.size, "item")}`,
     make("code", {}, item.preview),

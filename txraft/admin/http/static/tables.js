@@ -5,7 +5,7 @@ import { ask, byId, count, make, number } from "./common.js";
 import { cellsOf } from "./json.js";
 
 /** How much of a long value a cell shows: characters of a text, and bytes of a blob. */
-const MOST = { text: 200, blob: 24 };
+const MOST = { text: 120, blob: 12 };
 
 const browser = new Browser(byId("tables-view"), "tables", load);
 const schema = byId("schema");
@@ -30,8 +30,9 @@ async function load({ path, offset, options }, signal, isRefresh) {
   if (!table) throw Object.assign(new Error(), { problem: { message: `There is no table ${quoted(path[0])}.` } });
   schema.querySelector("pre").textContent = table.sql;
   const order = { sort: table.columns.find((name) => name === options.sort), down: options.down };
-  const answer = await ask("/v1/sql", { sql: selectOf(table, order), parameters: [PAGE + 1, offset] }, signal);
-  const all = cellsOf(answer.rows_json), rows = all.slice(0, PAGE).map((row) => table.columns.map((_, at) => cellOf(row, at)));
+  const request = { sql: selectOf(table, order), parameters: [PAGE + 1, offset] };
+  const all = cellsOf((await ask("/v1/sql", request, signal).catch(explain)).rows_json);
+  const rows = all.slice(0, PAGE).map((row) => table.columns.map((_, at) => cellOf(row, at)));
   const content = tableOf(table.columns.map((name) => titleOf(table, name, order)), rows, "rows");
   const sorted = content.tHead.rows[0].cells[table.columns.indexOf(order.sort)];
   if (sorted) sorted.ariaSort = order.down ? "descending" : "ascending";
@@ -39,6 +40,15 @@ async function load({ path, offset, options }, signal, isRefresh) {
   const seen = offset + all.length, hasMore = all.length > PAGE;
   const total = hasMore ? Math.max(table.rows, seen) : rows.length ? seen : table.rows ?? offset;
   return { content, shown: rows.length, total, isOpenEnded: hasMore && table.rows === null };
+}
+
+/** The server's advice for a slow query is about a statement that the user has never seen. */
+function explain(error) {
+  if (error.problem?.message.startsWith("the query was interrupted")) {
+    error.problem.message = "This page takes longer than a query may. Go back, and try again. In a large table, sort only "
+      + "by a column with an index. To see the last rows, sort downwards by the primary key.";
+  }
+  throw error;
 }
 
 function listOf(tables, offset) {
