@@ -128,3 +128,23 @@ def test_an_exception_on_purpose_or_of_a_query_is_not_logged():
 def test_a_clients_text_forges_no_line_of_the_log():
     [text] = warnings_of(Log(Bank), (Bank.close, "{x}\n\x1b[2J" + "a" * 5000))
     assert text.isprintable() and "KeyError: {x}\\n\\x1b[2Jaaa" in text and len(text) < 450
+
+
+class Odd(Machine):
+    @command
+    def look_up(self, kind: str) -> None:
+        {}[{"huge": 10**5000, "in a tuple": (10**5000,), "surrogate": "\udc80", "bytes": b"\xff", "none": None}[kind]]
+
+    @command
+    def with_notes(self) -> None:
+        try:
+            {}[0]
+        except KeyError as error:
+            error.__notes__ = [{(1, 2): 3}, {frozenset([1]): 2}]
+            raise
+
+
+@pytest.mark.parametrize("kind", ["huge", "in a tuple", "surrogate", "bytes", "none", None])
+def test_an_exception_without_a_usable_text_is_logged_and_stops_no_server(kind):
+    [text] = warnings_of(Log(Odd), (Odd.look_up, kind) if kind else (Odd.with_notes,))
+    assert " raised KeyError" in text and text.isprintable()

@@ -218,8 +218,13 @@ def error_parts(outcome: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
 
 def error_in(outcome: bytes) -> str:
     """Return the type and the text of the exception in an outcome that begins with `!`."""
-    name, arguments, _ = error_parts(outcome)
-    return f"{name}: {', '.join(map(str, arguments))}"
+    name = "an exception"
+    try:
+        name, arguments, _ = error_parts(outcome)
+        return f"{name}: {', '.join(map(str, arguments))}"
+    except (ValueError, TypeError, RecursionError):
+        # Such as an integer with too many digits for `str`. Servers call this in `apply`, where an error stops them.
+        return f"{name}: its text can't be shown"
 
 
 def _decode_error(method: Method, data: bytes) -> Exception:
