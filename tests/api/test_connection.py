@@ -86,7 +86,24 @@ def test_a_client_that_reads_nothing_gets_no_further_response_and_is_dropped(por
     assert client.is_closed
 
 
-def test_long_requests_take_a_reactor_turn_each(ports):
+def test_long_bodies_have_a_common_limit(monkeypatch, ports):
+    monkeypatch.setattr(connection, "LONG_BODY_BYTES", 100)
+    monkeypatch.setattr(connection, "MAX_LONG_BODIES", 2)
+    answered, lost, late, later, last = (ports.connect() for _ in range(5))
+    request = call(b"1" * 200)
+    for client in answered, lost, late:
+        client.connection.dataReceived(request[:-1])
+    assert late.response.problem == (503, "not_done")
+    answered.connection.dataReceived(request[-1:])
+    answered.wait()
+    lost.connection.connectionLost()
+    for client in later, last:
+        client.connection.dataReceived(request)
+    assert [later.wait().status, last.wait().status] == [200, 200]
+
+
+def test_long_requests_share_a_slice_of_each_reactor_turn(ports, monkeypatch):
+    monkeypatch.setattr("txraft.api.port.SLICE_S", 0)
     clients = [ports.connect() for _ in range(3)]
     for client in clients:
         client.connection.dataReceived(call(b"!" * SMALL_BYTES))

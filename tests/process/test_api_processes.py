@@ -6,6 +6,7 @@ import json
 import pathlib
 import random
 import shutil
+import socket
 import ssl
 import subprocess
 import time
@@ -181,7 +182,7 @@ def test_a_restored_backup_has_the_keys(tmp_path):
     ("settings", "words"),
     [
         (["api_port=8080"], "api_port needs a typed state machine"),
-        (["state_machine=shop:Shop", "api_port=8080", "api_parts=mail"], "did you mean mails"),
+        (["state_machine=shop:Shop", "api_port=8080", "api_parts=charge"], "did you mean charges"),
         (["state_machine=shop:Shop", "api_port=29921"], "are the same port"),
         (["state_machine=shop:Shop", "api_port=29922"], "are the same port"),
     ],
@@ -195,12 +196,22 @@ def test_a_wrong_configuration_is_refused_with_its_line(tmp_path, settings, word
 
 
 @pytest.mark.soak
+def test_a_port_in_use_is_reported_with_its_line(tmp_path):
+    api_port, client_port, rpc_port = free_ports(3)
+    lines = [f"api_port={api_port}", f"client_port={client_port}", f"rpc_port={rpc_port}", "http_server_port=off"]
+    (tmp_path / "raft.conf").write_text("\n".join([*lines, "state_machine=bank:Bank"]))
+    with socket.create_server(("127.0.0.1", api_port)):
+        done = run([*TWISTD, "-n", "--pidfile=", "raftcore", "--config", "raft.conf"], tmp_path, str(BANK))
+    assert f"raft.conf:1: Couldn't listen on 127.0.0.1:{api_port}" in done.stdout + done.stderr
+
+
+@pytest.mark.soak
 @pytest.mark.skipif(not shutil.which("schemathesis"), reason="needs the program schemathesis")
 @pytest.mark.parametrize(
     ("machine", "path", "settings"),
     [
         ("shop:Shop", SHOP, []),
-        ("shop:Shop", SHOP, ["api_parts=mails,locks,schedule"]),
+        ("tests.support.reporting_shop:Shop", ROOT, ["api_parts=mails,locks,schedule"]),
         ("tests.support.awkward:Awkward", ROOT, []),
     ],
     ids=["shop", "parts", "awkward"],

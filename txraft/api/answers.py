@@ -16,10 +16,11 @@ from txraft.typed.description import MethodInfo
 from txraft.typed.json_calls import result_as_json
 from txraft.typed.json_values import pieces
 
-LARGE_BYTES = 16 << 10
+LARGE_BYTES = 1024
 """A longer result becomes JSON in slices, between the server's other work."""
 
 SLICE_S = 0.005
+"""About how long the server converts JSON in one reactor turn."""
 
 Later = Callable[..., None]
 """Takes an exchange, a function and its arguments. See `Turns.add`."""

@@ -36,6 +36,10 @@ IDLE_S = 75
 KEEP_ALIVE_S = 15
 """A quiet stream gets a comment after this time, so that proxies keep it open."""
 
+LONG_BODY_BYTES = 64 << 10
+MAX_LONG_BODIES = 128
+"""So many requests may have a long body at the same time. All connections together could fill the memory."""
+
 MAX_DISCARDED_BYTES = 16 << 20
 """So much of a body that is too long is read. A client that is cut off while it sends may never see the response."""
 
@@ -92,6 +96,8 @@ class Exchange(http.Request):
         self._size += len(data)
         if self._size <= self.connection.limits.request_bytes:
             self._pieces.append(data)
+            if self._size > LONG_BODY_BYTES:
+                self.connection.note_long_body()
         elif self._size > MAX_DISCARDED_BYTES:
             self.connection.end_with(self._too_large())
 
@@ -233,6 +239,7 @@ class _Channel(http.HTTPChannel):
 class HttpConnection(Connection):
     """
     :param handle: gets each complete request. It may raise what `problem_of` knows.
+    :param uploading: the port's connections whose request has a long body.
     :ivar is_last: whether to close this connection after the present response.
     :ivar known_host: the last Host header that was checked.
     :ivar credentials: the Authorization header with which the client became `user`.
@@ -241,12 +248,14 @@ class HttpConnection(Connection):
     how_to_log_in = "this cluster has users; send your user and password, as with `curl --user`"
     may_pause = False
 
-    def __init__(self, factory: ConnectionFactory, address: str, handle: Callable[[Exchange], None]) -> None:
+    def __init__(
+        self, factory: ConnectionFactory, address: str, handle: Callable[[Exchange], None], uploading: set[Connection]
+    ) -> None:
         super().__init__(factory, address)
         self.is_last = False
         self.known_host: bytes | None = None
         self.credentials: bytes | None = None
-        self._handle = handle
+        self._handle, self._uploading = handle, uploading
         self._wire, self._channel = _Wire(self), _Channel(self)
         self._channel.makeConnection(self._wire)
         self._exchange: Exchange | None = None
@@ -285,11 +294,19 @@ class HttpConnection(Connection):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """A command that the node has is still executed."""
         self.is_connected = False
+        self._uploading.discard(self)
         if self._exchange is not None:
             self.end(self._exchange, b"")
         super().connectionLost(reason)
 
     # -- one exchange
+
+    def note_long_body(self) -> None:
+        """Count the body that is arriving, until its response."""
+        if self in self._uploading or len(self._uploading) < MAX_LONG_BODIES:
+            self._uploading.add(self)
+        else:
+            self.end_with(Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit"))
 
     def begin(self, exchange: Exchange, problem: Problem | None) -> None:
         """A request is complete."""
@@ -318,6 +335,8 @@ class HttpConnection(Connection):
         if exchange.is_over:
             return
         exchange.is_over, self._waited_s = True, 0
+        self._uploading.discard(self)
+        exchange.body = b""
         if exchange.on_over is not None:
             exchange.on_over()
         self.send(data)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TypeGuard
 from urllib.parse import unquote
 
-from txraft.api.answers import Answer, Watch
+from txraft.api.answers import SLICE_S, Answer, Watch
 from txraft.api.arguments import arguments_of, identity_of, key_of
 from txraft.api.connection import TICK_S, Exchange, HttpConnection
 from txraft.api.openapi import document
@@ -32,7 +32,7 @@ from txraft.typed.state_machine import TypedStateMachine
 MAX_CONNECTIONS = 2000
 
 SMALL_BYTES = 2048
-"""A longer request may take milliseconds to convert, so it waits for a reactor turn of its own."""
+"""A longer request may take milliseconds to convert, so it waits in `Turns`."""
 
 _OF_BROWSERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
@@ -61,11 +61,12 @@ def listen(
     api = Api(host, machine, frozenset(parts), frozenset(names))
     # Base64 makes bytes a third longer.
     limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S, connections=MAX_CONNECTIONS)
-    return host.listen(partial(HttpConnection, handle=api.handle), interface, port, limits=limits, has_users=True)
+    protocol = partial(HttpConnection, handle=api.handle, uploading=set())
+    return host.listen(protocol, interface, port, limits=limits, has_users=True)
 
 
 class Turns:
-    """Work that takes milliseconds. One piece runs in a reactor turn, so that heartbeats get theirs in between."""
+    """Work that may take milliseconds. It gets one slice of each reactor turn, so that no heartbeat is late."""
 
     def __init__(self, host: Host) -> None:
         self._reactor = host.reactor
@@ -78,13 +79,16 @@ class Turns:
             self._reactor.callLater(0, self._next)
 
     def _next(self) -> None:
-        exchange, step, arguments = self._waiting[0]
-        try:
+        deadline = self._reactor.seconds() + SLICE_S
+        for _ in range(len(self._waiting)):
+            # It stays in the queue meanwhile, so that `add` asks for no second turn.
+            exchange, step, arguments = self._waiting[0]
             exchange.attempt(step, *arguments)
-        finally:
             self._waiting.popleft()
-            if self._waiting:
-                self._reactor.callLater(0, self._next)
+            if self._reactor.seconds() >= deadline:
+                break
+        if self._waiting:
+            self._reactor.callLater(0, self._next)
 
 
 class Api:

@@ -232,6 +232,8 @@ def _parts(
             where = config.places.get(key, key)
             parts.append(make_front(where) if service is front_end else Part(where))
             service.setServiceParent(parts[-1])
+            if service is front_end and config.api_port is not None:
+                parts[-1].places[config.api_port] = config.places.get("api_port", "api_port")
     return parts
 
 

@@ -157,11 +157,13 @@ class Part(MultiService):
     A part of the server. If one of its children can't start, the whole server doesn't, with `CannotStart`.
 
     :param where: the line of raft.conf that is to blame then, such as that of a port. For a default, its key.
+    :ivar places: the same for further ports of this part, by their numbers.
     """
 
     def __init__(self, where: str) -> None:
         super().__init__()
         self._where = where
+        self.places: dict[int | None, str] = {}
 
     def privilegedStartService(self) -> None:
         """Bind the ports that need privileges."""
@@ -174,7 +176,8 @@ class Part(MultiService):
         try:
             start()
         except (TxraftError, OSError, CannotListenError) as error:
-            raise CannotStart(f"{self._where}: {error}") from error
+            where = self.places.get(error.port, self._where) if isinstance(error, CannotListenError) else self._where
+            raise CannotStart(f"{where}: {error}") from error
 
 
 class FrontEnd(Part):
