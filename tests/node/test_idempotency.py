@@ -148,6 +148,7 @@ def test_a_user_at_the_limit_is_refused_and_keeps_each_key_for_its_age(limit):
     cluster.run(4.8)
     refusal = call(cluster, b"three")
     assert isinstance(refusal, TooManyKeys)
+    assert cluster.elect().sessions.idempotency.usage() == (2, 2 * (idempotency.KEY_BYTES + 8))
     assert 150 < refusal.wait_ms < 250
     assert call(cluster, b"one") == b"a 1"
     cluster.run(0.3)

@@ -167,6 +167,12 @@ class KeyTable:
         account = self._accounts.get(user or DEFAULT)
         return 0 if account is None else account.size
 
+    def usage(self) -> tuple[int, int]:
+        """Return the most keys that one user has, and the most bytes."""
+        accounts = self._accounts.values()
+        counts, sizes = [len(each.records) for each in accounts], [each.size for each in accounts]
+        return max(counts, default=0), max(sizes, default=0)
+
     # -- log entries
 
     def apply(self, entry: KeyedCommand, elapsed_ms: int, execute: Callable[[bytes], object]) -> object:
