@@ -133,6 +133,8 @@ def test_a_wrong_argument_is_named_in_a_member(bank):
         b"[%b1]" % (b"1," * MAX_VALUES),
         b"[%b1]" % (b"1.5," * 400_000),
         b"[%b1]" % (b"1e4000," * 30),
+        b"[%b1]" % ((b"9" * 4000 + b",") * 30),
+        b"{%b}" % b",".join(b'"%d%b": 1' % (each, b"9" * 4000) for each in range(1, 30)),
         b'{"[%b1]": 1}' % (b"1," * MAX_VALUES),
         b'{"[%b1]": 1}' % (b"1," * 400_000),
     ],

@@ -23,13 +23,13 @@ from txraft.typed.json_calls import arguments_from_texts
 from txraft.typed.json_types import DICTS, RECORDS, SETS, alternatives, is_array
 from txraft.typed.json_values import MAX_DIGITS, dumps, loads
 
-MAX_VALUES = 10_000
+MAX_VALUES = 5000
 """How many numbers, texts, arrays and objects the arguments may consist of."""
 
 KEY_PATTERN = "^[!-~](?:[ -~]{0,253}[!-~])?$"
 
 _KEY = re.compile(KEY_PATTERN.encode())
-_JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]+[eE])")
+_JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]{1,300}[eE]|-?[0-9.]{300})")
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
 _encode = msgspec.json.Encoder().encode
@@ -93,9 +93,10 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
             elif type(value) is dict:
                 waiting += value.values()
                 waiting += [_in_key(key) for key in value if _JSON_KEY.match(key)]
-            elif type(value) is Decimal:
-                # As an integer, `1e4000` takes as long as a few hundred values.
-                left -= max(0, min(value.adjusted(), MAX_DIGITS) - 300) // 10
+            elif type(value) is Decimal or (type(value) is int and not -_SHORT < value < _SHORT):
+                # An integer with 4,000 digits takes as long as hundreds of values, also if it is written `1e4000`.
+                digits = value.adjusted() if type(value) is Decimal else value.bit_length() * 3 // 10
+                left -= max(0, min(digits, MAX_DIGITS) - 310) // 5
             if left < 0:
                 raise _too_many(name[:80], argument=name[:80])
 
