@@ -116,7 +116,7 @@ def _entry(entry: Answer) -> Tag:
         tags.td(entry["kind"]),
         tags.td(_time(entry["time_ms"])),
         tags.td(str(entry["bytes"]), class_="number"),
-        tags.td(tags.pre(entry.get("call", entry["payload"]))) if "payload" in entry else "",
+        tags.td(tags.pre(entry.get("call") or entry["payload"])) if "payload" in entry else "",
     )
 
 
