@@ -43,6 +43,7 @@ print("got", *(signal.Signals(each.si_signo).name for each in got[:-1]), "and no
 
 SLEEP = "sh -c 'echo ready; exec sleep 600'"
 READ = "sh -c 'echo ready; while read line; do echo got $line; done'"
+OWN_GROUP = f"{sys.executable} -Sc 'import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])'"
 CTRL_C, CTRL_D, CTRL_Z, CTRL_BACKSLASH = "\x03", "\x04", "\x1a", "\x1c"
 
 
@@ -191,7 +192,7 @@ def test_a_key_ends_the_command(shell, before, wrapper, key, status):
 
 
 @soak
-@pytest.mark.parametrize("wrapper", ["", "timeout 600"])
+@pytest.mark.parametrize("wrapper", ["", "timeout 600", OWN_GROUP], ids=["plain", "timeout", "own group"])
 @pytest.mark.parametrize("pipe", ["", "| cat"])
 def test_the_command_reads_the_terminal_and_follows_ctrl_z_and_fg(shell, before, wrapper, pipe):
     shell.start(f"{shlex.join(before)} {wrapper} {READ} {pipe}")

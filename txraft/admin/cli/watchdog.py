@@ -43,6 +43,9 @@ SETTLE_S = 0.05
 SAME_S = 0.5
 """Within this time, two processes that get a signal of the same number have got the same one."""
 
+LOOK_S = 0.2
+"""How often to look whether a process waits for the terminal. That reads the whole table of processes."""
+
 WITNESS_S = 1.0
 """How long the witness may take to answer. After that, a signal is passed on: twice is better than never."""
 
@@ -228,6 +231,7 @@ class _Relay:
         self._news: list[tuple[int, bool, float]] = []
         self._asked_at = -inf
         self._is_stopped = False
+        self._stopped_at = self._continued_at = self._looked_at = -inf
         self._lent_to = 0
 
     def raftctl_got(self, number: int) -> None:
@@ -244,13 +248,19 @@ class _Relay:
         if self._news and not self._witness.is_awaited and self._news[0][2] + SETTLE_S <= now():
             self._asked_at = now()
             self._witness.ask()
-        self._lend_terminal()
+        if not self._news and self._may_lend() and now() >= self._looked_at + LOOK_S:
+            self._looked_at = now()
+            if _has_stopped_child(self._pid):
+                self._lend_terminal()
 
     @property
     def is_busy(self) -> bool:
         return bool(self._news)
 
     def _deliver(self, number: int, is_for_group: bool, time: float) -> None:
+        if (self._is_stopped or time < self._continued_at + SAME_S) and number != signal.SIGCONT and not is_for_group:
+            # raftctl was stopped, so it reports late.
+            time = min(time, self._stopped_at)
         # The command may have ended, or may run under `sudo`.
         with contextlib.suppress(OSError):
             if not is_for_group:
@@ -259,17 +269,36 @@ class _Relay:
             elif (group := os.getpgid(self._pid)) != self._home and self._at_watchdog.get(number, -inf) < time - SAME_S:
                 os.killpg(group, number)
 
+    def command_stopped(self, number: int) -> None:
+        if number in (signal.SIGTTIN, signal.SIGTTOU) and self._may_lend():
+            self._lend_terminal()
+        else:
+            self.set_stopped(True)
+
     def set_stopped(self, is_stopped: bool) -> None:
         """Stop and continue raftctl with the command, since the shell sees only raftctl."""
         if self._terminal is None or not (is_stopped or self._is_stopped) or os.getppid() != self._raftctl:
             return
         self._is_stopped = is_stopped
+        if is_stopped:
+            self._stopped_at = now()
+        else:
+            self._continued_at = now()
         with contextlib.suppress(OSError):
             if is_stopped and self._lent_to == os.tcgetpgrp(self._terminal):
                 # The rest of a pipeline has missed Ctrl-Z.
                 self._at_watchdog[signal.SIGTSTP] = now()
                 os.killpg(self._home, signal.SIGTSTP)
         os.kill(self._raftctl, signal.SIGSTOP if is_stopped else signal.SIGCONT)
+
+    def _may_lend(self) -> bool:
+        """Return whether raftctl leads the job in the foreground, and the command has left that."""
+        if self._terminal is None or self._home != self._raftctl or self._is_stopped:
+            return False
+        try:
+            return os.getpgid(self._pid) != self._home == os.tcgetpgrp(self._terminal)
+        except OSError:
+            return False
 
     def _lend_terminal(self) -> None:
         """
@@ -278,14 +307,11 @@ class _Relay:
         Alone, the command would lead the job's group, so it would have stayed in the foreground. Lending the terminal
         earlier would take it from a pager at the end of a pipeline.
         """
-        if self._terminal is None or self._home != self._raftctl or self._is_stopped or self._news:
-            return
-        with contextlib.suppress(OSError, psutil.Error):
-            group = os.getpgid(self._pid)
-            if group != self._home == os.tcgetpgrp(self._terminal) and _has_stopped_child(self._pid):
-                os.tcsetpgrp(self._terminal, group)
-                self._lent_to = group
-                os.killpg(group, signal.SIGCONT)
+        assert self._terminal is not None
+        with contextlib.suppress(OSError):
+            self._lent_to = os.getpgid(self._pid)
+            os.tcsetpgrp(self._terminal, self._lent_to)
+            os.killpg(self._lent_to, signal.SIGCONT)
 
     def end(self) -> None:
         """Take the terminal back, and let raftctl go on."""
@@ -304,11 +330,13 @@ def _terminal_of_job() -> int | None:
 
 
 def _has_stopped_child(pid: int) -> bool:
-    children = psutil.Process(pid).children(recursive=True)
-    # A command that is stopped itself, as by Ctrl-Z, doesn't wait for the terminal.
-    return psutil.Process(pid).status() != psutil.STATUS_STOPPED and any(
-        each.status() == psutil.STATUS_STOPPED for each in children
-    )
+    """`timeout` goes on when its child is stopped for using the terminal. After Ctrl-Z, both are stopped."""
+    try:
+        command = psutil.Process(pid)
+        states = [each.status() for each in command.children(recursive=True)]
+        return psutil.STATUS_STOPPED in states and command.status() != psutil.STATUS_STOPPED
+    except psutil.Error:
+        return False
 
 
 def _take_own_signals() -> list[int]:
@@ -362,8 +390,10 @@ class _Watch:
     def _note_change(self, pid: int, status: int) -> None:
         if pid != self._pid or self._status is not None:
             return
-        if os.WIFSTOPPED(status) or os.WIFCONTINUED(status):
-            self._relay.set_stopped(os.WIFSTOPPED(status))
+        if os.WIFSTOPPED(status):
+            self._relay.command_stopped(os.WSTOPSIG(status))
+        elif os.WIFCONTINUED(status):
+            self._relay.set_stopped(False)
         else:
             self._status = os.waitstatus_to_exitcode(status)
 
