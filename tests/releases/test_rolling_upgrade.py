@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import json
 import pathlib
 import shutil
@@ -27,6 +28,7 @@ from tests.support.processes import (
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
 from tests.support.releases import RELEASES, check_out, server_command
 from txraft.client import connect
+from txraft.parts import Coordinator
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -67,6 +69,9 @@ class Servers:
                 return json.load(answer)
         except OSError:
             return None
+
+    def admin_address(self, server):
+        return f"127.0.0.1:{self._admin_ports[server.rpc_port]}"
 
     def status(self, server):
         """Return the server's status; an empty one while it doesn't answer."""
@@ -194,6 +199,53 @@ def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack
     assert (caller.errors, caller.totals) == ([], [*range(1, len(caller.totals) + 1)])
     assert (machine.add(0), machine.mails.totals().put) == (len(caller.totals), len(caller.totals))
     assert machine.locks.token("report", "claim") == token == 1
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("release", ["0.3"], indirect=True)
+def test_each_raftctl_locks_and_shows_jobs_at_each_server_during_and_after_an_upgrade(tmp_path, stack, release):
+    servers = Servers(tmp_path, stack, release, "state_machine=coordinator", port_key="client_port")
+    new, old, other = servers.all
+    for server in servers.all:
+        servers.start_old(server)
+    servers.wait_until_equal()
+    terminate(new.process)
+    servers.start_new(new)
+    wait_until(lambda: servers.status(new).get("verdict", {}).get("state") == "healthy", "the new server serves")
+    names = map(str, itertools.count())
+
+    def raftctl(is_old, command, place, *words):
+        done = run([*["env", f"PYTHONPATH={release}"] * is_old, *RAFTCTL, command, *place, *words], tmp_path)
+        return done.returncode, done.stdout + done.stderr
+
+    def once(is_old, place, *words):
+        return raftctl(is_old, "lock", place, next(names), "--once-per", "1h", *words, "--", "sh", "-c", "exit 3")
+
+    at_new, at_old = (["--server", servers.admin_address(each)] for each in (new, old))
+    as_client = ["--connect", f"127.0.0.1:{old.client_port}"]
+    assert once(True, at_new) == once(False, at_old) == (3, "")
+    for place in (at_new, at_old, as_client):
+        said = "raftctl: the failed run counts for this period; --give-back needs this txraft on all servers\n"
+        assert once(False, place, "--give-back") == (3, said)
+    assert [raftctl(False, "jobs", place, "put", "x") for place in (at_new, as_client)] == [(0, "1\n"), (0, "2\n")]
+    assert "2 (all due)" in raftctl(False, "jobs", at_old)[1]
+    assert raftctl(False, "jobs", at_new, "waiting")[1].count("0 of 10") == 2
+    for words in (["cancel", "1"], ["drop", "--force", "1"]):
+        assert "install this txraft on all servers" in raftctl(False, "jobs", at_new, *words)[1]
+        assert "a later release of txraft" in raftctl(False, "jobs", at_old, *words)[1]
+
+    for server in (old, other):
+        terminate(server.process)
+        servers.start_new(server)
+    wait_until(lambda: raftctl(False, "jobs", at_new, "cancel", "1")[0] == 0, "version 2 begins")
+    with connect(Coordinator, as_client[1], timeout=DEADLINE_S) as cluster:
+        cluster.jobs.put("y", queue="mails", attempts=1)
+        job = cluster.jobs.claim("worker", queue="mails")
+        cluster.jobs.fail(job.id, job.token, "no such user")
+    assert once(True, at_new) == once(False, as_client, "--give-back") == (3, "")
+    assert "mails" in raftctl(True, "jobs", at_new)[1]
+    assert "no such user" in raftctl(True, "jobs", at_new, "failed")[1]
+    assert raftctl(True, "jobs", at_new, "retry", "--all") == (0, "Queued again: 1 failed job.\n")
 
 
 COUNTS = "for i = 1, 25000 do redis.call('incr', KEYS[1]) end"
