@@ -35,6 +35,7 @@ def test_the_guide(tmp_path, stack):
     wait_until(lambda: "The cluster is ready" in (tmp_path / "output").read_text(), "the cluster is ready")
     assert "from txraft.parts import Coordinator" in (tmp_path / "output").read_text()
     assert run(shell(command("raftctl lock report")), tmp_path).stdout.splitlines() == transcript("raftctl lock report")
+    assert run(shell(command("raftctl jobs put")), tmp_path).stdout.splitlines() == transcript("raftctl jobs put")
     [program] = blocks("python", "coordinator.md")
     done = run([sys.executable, "-c", program.replace("8877", str(port))], tmp_path)
     assert (done.stdout, done.stderr) == ("I have token 2\nmail to ann@example.org\n", "")
