@@ -195,3 +195,11 @@ def test_a_run_that_never_got_the_lock_is_recorded_as_failed(way, monkeypatch):
     site.call(Coordinator.locks.acquire, "backup", "other")
     assert statuses_of(site, [Host(site, way, monkeypatch, 0, "--once-per", "1d", "--no-wait")]) == [lock.BUSY]
     assert site.call_query(Coordinator.locks.last_run, "backup").status == lock.BUSY
+
+
+def test_a_successful_run_keeps_its_period(monkeypatch):
+    site, ran = Site(), []
+    for _ in range(2):
+        host = Host(site, "client", monkeypatch, 0, "--once-per", "1d", "--give-back")
+        ran += [*statuses_of(site, [host]), host.ran]
+    assert ran == [0, True, 0, False]

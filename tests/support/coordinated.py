@@ -58,7 +58,8 @@ class Site:
         out = io.StringIO()
 
         def run(options, work, screen):
-            screen, target = Screen(out, out, options.json), connection.Target((self.address,))
+            addresses = self.address, f"{self.leader.settings.server_id}:29998"
+            screen, target = Screen(out, out, options.json), connection.Target(addresses)
             return self.servers.result(connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10))
 
         monkeypatch.setattr(connection, "run", run)
