@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -554,8 +555,8 @@ class TypedStateMachine:
         return {path: schema.version for path, schema in self._schemas.items()}
 
     def _initial_values(self, part: Part, entry: Upgrade) -> dict[str, Any]:
-        added = Codec(_struct(part, self._added(part, entry.schema))).decode_exactly(entry.state)
-        return msgspec.structs.asdict(added)
+        codec = _attributes_codec(self.running_class, part.path, *self._added(part, entry.schema))
+        return msgspec.structs.asdict(codec.decode_exactly(entry.state))
 
     def _follow(self, in_force: InForce | None) -> None:
         """Do what these versions do from now on. None: there are none yet, so queries are those of the class."""
@@ -593,20 +594,15 @@ class TypedStateMachine:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
         self._methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
         earlier, self.counts = self.counts, {}
-        of_clients: list[type] = []
-        of_leader: list[type] = []
-        for tag in now.calls:
+        kinds, self._calls, self._leader_calls = _call_codecs(self.running_class, *now.calls)
+        for tag, kind in kinds.items():
             path, _, name = tag.partition("/")[0].rpartition(".")
             method = self._layout.parts[path].methods[name]
             about = signature_of(method)
-            kind = call_type(tag, about.names, about.types)
             count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
             if count.name in earlier and earlier[count.name].kind == count.kind:
                 count = earlier[count.name]
             self._methods[kind] = original(method), self.parts[path], about, self.counts.setdefault(count.name, count)
-            (of_clients if tag in self._tags else of_leader).append(kind)
-        self._calls = Codec(Union[tuple(of_clients)])  # noqa: UP007
-        self._leader_calls = Codec(Union[tuple(of_leader or [_NoCall])])  # noqa: UP007
         self._proposers = {
             part.full(name): (getattr(self.parts[path], name), part.methods[target])
             for path, part in self._layout.parts.items()
@@ -623,7 +619,7 @@ class TypedStateMachine:
         for path, schema in schemas.items():
             part = self._layout.parts[path]
             added = self._added(part, schema)
-            codec = Codec(_struct(part, added))
+            codec = _attributes_codec(self.running_class, path, *added)
             encode = codec.encode_exactly if level >= Level.V0_3 else codec.encode
             entries[path] = Upgrade(
                 before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
@@ -809,6 +805,28 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     """
     head = _Head(0, 0, 0, None) if first_chunk is None else _heads.decode(first_chunk)
     require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
+
+
+# To make a codec takes longer than all the rest of a new replica, and each test of a program makes one.
+
+
+@functools.cache
+def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, Codec]:
+    """Return the type of the call with each tag, the codec of the clients' calls, and that of the leader's."""
+    kinds: dict[str, type] = {}
+    for tag in tags:
+        path, _, name = tag.partition("/")[0].rpartition(".")
+        about = signature_of(layout_of(machine).parts[path].methods[name])
+        kinds[tag] = call_type(tag, about.names, about.types)
+    of_clients = tuple(kind for tag, kind in kinds.items() if LEADER not in tag)
+    of_leader = tuple(kind for tag, kind in kinds.items() if LEADER in tag) or (_NoCall,)
+    return kinds, Codec(Union[of_clients]), Codec(Union[of_leader])  # noqa: UP007
+
+
+@functools.cache
+def _attributes_codec(machine: Any, path: str, *names: str) -> Codec:
+    """Return the codec for the values of these attributes of a part."""
+    return Codec(_struct(layout_of(machine).parts[path], names))
 
 
 def _struct(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:
