@@ -751,6 +751,21 @@ def test_a_program_that_ends_after_break_gives_the_next_job_back(server: Server,
     wait_until(lambda: counts(shop, name) == (1, 0, 0), "the job is back")
 
 
+def test_a_program_that_stops_the_only_server_after_break_gives_the_next_job_back(tmp_path: pathlib.Path) -> None:
+    async def main() -> list[tuple[str, int]]:
+        async with serve(Shop, http_server_port=None, **settings) as server:
+            for payload in "ab":
+                await server.call(Shop.mails.put, payload, attempts=1)
+            async for job in server.part(Shop.mails).work():
+                async with job:
+                    break
+        async with serve(Shop, http_server_port=None, **settings) as server:
+            return [(each.state, each.attempt) for each in await server.call(Shop.mails.listing)]
+
+    settings = dict(zip(("rpc_port", "client_port"), free_ports(2), strict=True), data_dir=tmp_path)
+    assert asyncio.run(main()) == [("waiting", 0)]
+
+
 def test_a_loop_that_nothing_ends_gives_the_next_job_back_at_the_exit(shop: Shop, name: str, monkeypatch) -> None:
     monkeypatch.setattr(working, "PREFETCHED_S", 1000)
     for payload in "ab":

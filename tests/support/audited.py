@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 
 from txraft import Machine, command, query
-from txraft.parts import Claimed, Jobs, LockLost, Locks, Schedule
+from txraft.parts import Claimed, Failed, JobLost, Jobs, LockLost, Locks, Schedule, on_failed
 from txraft.typed.calls import encode_call
 from txraft.typed.plugin import TypedPlugin
 
@@ -32,13 +32,14 @@ class Audited(Machine):
     promised: dict[int, tuple[int, timedelta]]  # By job: its newest token, and the promised end.
     unfinished: set[int]
     finished: int
+    given_up: int
     slots: dict[str, list[datetime]]
 
     @command
     def act(self, steps: int) -> None:
         """Let random clients take so many steps. One entry has several, since a run has few entries."""
         common = [self.lock, self.claim, self.end_job]
-        rare = [self.renew_lock, self.unlock, self.put, self.retry, self.run_slots]
+        rare = [self.renew_lock, self.unlock, self.put, self.retry, self.run_slots, self.cancel]
         for _ in range(steps):
             self.random.choice(2 * common + rare)(self.random.randrange(12))
 
@@ -70,7 +71,8 @@ class Audited(Machine):
         self.unfinished.add(self.jobs.put(number, delay=delay, key=key, attempts=2, backoff=LEASE))
 
     def claim(self, number: int) -> None:
-        job: Claimed[int] | None = self.jobs.claim(str(number % 3), LEASE)
+        # With a finish, even one that is refused, the job is prefetched.
+        job: Claimed[int] | None = self.jobs.claim_next(str(number % 3), LEASE, "", (0, 0) if number < 4 else None)[2]
         if job is not None:
             assert job.id in self.unfinished, f"job {job.id} runs after its finish"
             token, end = self.promised.get(job.id, (0, timedelta()))
@@ -81,13 +83,32 @@ class Audited(Machine):
     def end_job(self, number: int) -> None:
         for job_id, token in self.claims[-1 - number % RECENT :][:1]:
             is_done = number % 3 > 0
-            if self.jobs.finish(job_id, token) if is_done else self.jobs.fail(job_id, token, "oops"):
+            if self._complete(job_id, token) if is_done else self.jobs.fail(job_id, token, "oops"):
                 assert self.promised.pop(job_id)[0] == token, f"a late worker has ended job {job_id}"
                 self.unfinished -= {job_id} if is_done else set()
                 self.finished += is_done
             else:
                 newest, end = self.promised.get(job_id, (0, timedelta()))
                 assert newest != token or end <= self.elapsed, f"job {job_id} was taken away before its end"
+
+    def _complete(self, job_id: int, token: int) -> bool:
+        try:
+            self.jobs.complete(job_id, token)
+        except JobLost:
+            return False
+        if token % 2:
+            assert self.jobs.finish(job_id, token), f"the worker of job {job_id} would complain"
+        return True
+
+    def cancel(self, number: int) -> None:
+        for job_id in sorted(self.unfinished)[-1:] if number < 3 else ():
+            if self.jobs.cancel(job_id):
+                assert self.promised.pop(job_id, (0, timedelta()))[1] <= self.elapsed, f"job {job_id} was running"
+                self.unfinished.remove(job_id)
+
+    @on_failed("jobs")
+    def give_up(self, job: Failed[int]) -> None:
+        self.given_up += 1
 
     def retry(self, number: int) -> None:
         self.jobs.retry_all()
@@ -109,7 +130,7 @@ class Audited(Machine):
     def check(self) -> None:
         kept = sum(queue.waiting + queue.running + queue.failed for queue in self.jobs.overview())
         assert kept == len(self.unfinished), "a job is lost, or has come back"
-        assert self.jobs.totals().finished == self.finished
+        assert (self.jobs.totals().finished, self.jobs.totals().failed) == (self.finished, self.given_up)
         for name, count in COUNTS.items():
             assert sum(self._is_valid(name, token) for token in self.grants) <= count, f"{name} has too many tokens"
 

@@ -81,6 +81,7 @@ class Background:
 
     :param known: returns a protocol object of the client that has learned the other servers.
     :ivar keeper: for `txraft.parts.leases`, which has one object for each thread.
+    :ivar before_stop: coroutine functions that an embedded server awaits before it stops. They give things back.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class Background:
         known: Callable[[], ClientProtocol],
     ) -> None:
         self.keeper: Any = None
+        self.before_stop: dict[Callable[[], Any], None] = {}
         self._tls_dir, self._known = tls_dir, known
         later = partial(self._add, is_own=True)
         self._driver = Driver(

@@ -392,9 +392,15 @@ class AsyncServer:
         if self._standby is not None:
             self._standby.cancel()
         try:
-            await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
+            # Afterwards, the cluster may have no server left to take it.
+            client = self._service._client
+            for give_back in [*client._twins.background().before_stop] if client is not None else ():
+                await give_back()
         finally:
-            await self._reactor.close()
+            try:
+                await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
+            finally:
+                await self._reactor.close()
 
     @property
     def node(self) -> RaftNode:

@@ -188,6 +188,8 @@ class _Loop(Generic[T]):
         self._is_closed = False
         worker._loops.append(self)
         _unfinished[self] = None
+        self._before_stop = remote._background().before_stop if remote.is_asyncio else {}
+        self._before_stop[self._leave_before_stop] = None
 
     @property
     def _is_inherited(self) -> bool:
@@ -467,6 +469,7 @@ class _Loop(Generic[T]):
         """End this loop. One of the `leave` methods must follow, which takes back a job that hasn't begun."""
         self._is_closed = True
         self._worker._loops.remove(self)
+        self._before_stop.pop(self._leave_before_stop)
         if self._is_inherited:
             return
         self._take_prefetched()
@@ -513,6 +516,12 @@ class _Loop(Generic[T]):
                 goodbye = self._goodbyes[0]
                 await remote.within(GOODBYE_S).call(*goodbye)
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
+
+    async def _leave_before_stop(self) -> None:
+        """Give back a prefetched job before the program's own server stops. After `break`, the loop ends only later."""
+        if self._take_prefetched() is not None:
+            name, self._name, self._may_have_job = self._name, _new_name(), False
+            await leases.say_goodbye(self.remote, self._jobs.leave, name, self._queue)
 
     def leave_at_exit(self) -> None:
         """Give back a prefetched job of a loop that nothing has ended."""
