@@ -18,7 +18,7 @@ import pytest
 
 from tests.support.lone_parts import seconds
 from txraft import Machine, command
-from txraft.parts import Jobs, Locks, Schedule
+from txraft.parts import Failed, Jobs, Locks, Schedule, on_failed
 from txraft.typed.calls import encode_call
 from txraft.typed.parts import parts_in
 from txraft.typed.plugin import TypedPlugin
@@ -36,6 +36,7 @@ class Mail:
 
 
 class Frozen(Machine):
+    version = 2
     locks: Locks
     mails: Jobs[Mail] = Jobs(max_jobs=6, max_failed=2)
     schedule: Schedule
@@ -43,6 +44,15 @@ class Frozen(Machine):
     @command
     def limit(self, max_jobs: int) -> None:
         self.mails.set_limits(max_jobs)
+
+    @command
+    def sent(self, worker: str) -> Mail:
+        job = self.mails.job_of(worker)
+        return self.mails.complete(job.id, job.token)
+
+    @on_failed("mails", queue="hooked")
+    def apologize(self, job: Failed[Mail]) -> None:
+        self.mails.put(job.payload, queue="sorry", key=job.error)
 
 
 def call(method: Any, *args: object, **kwargs: object) -> bytes:
@@ -110,6 +120,9 @@ def new_in_version_2() -> list[bytes | int]:
         *(call(mails.put, Mail("z"), queue="later", key=str(each), delay=seconds(each)) for each in range(1, 21)),
         call(mails.cancel, key="20", queue="later"),
         call(mails.claim, "idle", queue="empty"),
+        *(call(mails.put, Mail(to), queue="hooked", attempts=1) for to in ("completed", "lost")),
+        *(call(mails.claim, worker, seconds(lease_s), "hooked") for worker, lease_s in (("done", 9), ("dies", 1))),
+        call(Frozen.sent, "done"),
         2,
         call(schedule.add, "daily", cron="@daily"),
         TypedStateMachine(Frozen).floor_entry("restored"),
