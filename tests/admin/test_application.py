@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
+from tests.support.raftctl import Terminal
 from tests.support.stored import Shop
 from txraft import Machine, command, query
 from txraft.admin import application
@@ -67,12 +68,18 @@ class Hotel(Machine):
         self.guests = defaultdict(list, {n: Guest(f"é{n}", [Stay(n, dt.timedelta(days=1))]) for n in range(count)})
 
     @query
+    def knows(self, guests: list[Guest]) -> bool:
+        return all(each in self.guests.values() for each in guests)
+
+    @query
     def everybody(self) -> list[Guest]:
         return [*self.guests.values()]
 
 
 class Site:
     """Three servers. raftctl asks a follower first."""
+
+    stream = io.StringIO
 
     def __init__(self, monkeypatch, machine=Hotel):
         self.cluster = Cluster(seed=1, machine=lambda: TypedStateMachine(machine))
@@ -93,7 +100,7 @@ class Site:
         return connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10)
 
     def begin(self, line):
-        self.out, self.err = io.StringIO(), io.StringIO()
+        self.out, self.err = self.stream(), io.StringIO()
         return raftctl.main(shlex.split(line)), self.out, self.err
 
     def raftctl(self, line):
@@ -130,6 +137,7 @@ def test_mistakes_are_named_and_change_nothing(site):
     before = site.leader.raft.log.last_index
     for line, message in [
         ("depsit ann", 'Hotel has no command or query "depsit"; did you mean deposit? Nothing was done.'),
+        ("''", 'has no command or query ""'),
         ("put a", "did you mean mails.put?"),
         ("deposit ann amuont=5", "did you mean amount"),
         ("deposit ann five", 'amount: expected an integer, got "five". Nothing was done.'),
@@ -160,6 +168,13 @@ def test_methods_are_listed_with_signatures_and_docstrings(site):
     assert "The part mails (Jobs)" in lines
     assert "deposit" not in site.raftctl("call mails")[1]
     assert site.raftctl("call deposit --help")[1].endswith("Nothing is checked.")
+    assert site.raftctl("call knows -h")[1].splitlines()[1:] == [
+        "Guest is an object with name, stays.",
+        "Stay is an array.",
+    ]
+    site.stream = Terminal
+    brief = site.raftctl("call")[1]
+    assert ("deposit(" in brief, "see `raftctl call mails`" in brief, "mails.put(" in brief) == (True, True, False)
     [account, amount] = site.admin.post("/v1/methods", {}).json["methods"][0]["parameters"]
     assert (account["default_json"], amount["schema"]) == (None, {"type": "integer", "default": 1})
 
@@ -315,3 +330,9 @@ def test_database_shows_its_tables_and_a_failed_command_is_said_to_be_undone(mon
     assert site.raftctl("show db") == (0, '{"orders": "1 row; use `raftctl sql`"}', "")
     assert json.loads(site.raftctl("show")[1])["db"] == {"orders": "1 row; use `raftctl sql`"}
     assert site.raftctl("call order ann -5")[2].splitlines()[0].endswith("Nothing was changed.")
+
+
+def test_result_that_is_too_long_is_an_error_that_says_that_the_method_has_run(site, monkeypatch):
+    monkeypatch.setattr(application, "MAX_RESULT_BYTES", 2)
+    status, out, err = site.raftctl("call deposit ann 100")
+    assert (status, out, "has run" in err, "more than 2 bytes" in err) == (1, "", True, True)

@@ -139,7 +139,7 @@ def is_valid(value, make):
 TYPES = [
     *(None, bool, int, float, str, bytes, Decimal, UUID, dt.date, dt.time, dt.datetime, dt.timedelta, Any, Colour),
     *(Point, Tree, Row, Options, Cat, Cat | Dog, int | None, int | float, float | str, dt.timedelta | None),
-    *(list[int], set[int], tuple[int, str], tuple[int, ...], Literal[1, "a"], list[Point] | None),
+    *(list[int], set[int], set[Any], tuple[int, str], tuple[int, ...], Literal[1, "a"], list[Point] | None),
     *(dict[str, int], dict[int, int], dict[Colour, int], dict[bool, int], dict[dt.date, int], dict[Decimal, int]),
     *(Annotated[int, Meta(ge=1, le=5)], Annotated[str, Meta(min_length=2, pattern="^a")]),
     *(Annotated[bytes, Meta(min_length=2, max_length=3)], Annotated[dt.datetime, Meta(tz=True)]),

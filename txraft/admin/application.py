@@ -36,6 +36,9 @@ INLINE_VALUES = 10_000
 INLINE_BYTES = 64 << 10
 """The same for the conversion of a result with more bytes."""
 
+MAX_RESULT_BYTES = 16 << 20
+"""The longest JSON of a result. Unlike the state, it is sent in one piece."""
+
 CHILD_SILENCE_S = 60
 """A child that makes no progress for so long is killed. It sorts a set, for example, in one step."""
 
@@ -66,7 +69,7 @@ class Application:
         """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
         if not IMachineWithParts.providedBy(self._node.machine):
             name = self._node.status().machine.name
-            advice = "redis-cli on its client_port, with SCAN and GET" if name == "kv" else "its own client"
+            advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
             raise NotTyped(
                 f"the state machine {name} is no txraft.Machine, so it has no methods to call, and no state to show "
                 f"as JSON; use {advice}"
@@ -155,18 +158,22 @@ class Application:
         from txraft.typed.json_calls import MethodRaised, WrongResult, result_as_json
         from txraft.typed.json_values import readable
 
+        def convert(alive: object = None) -> bytes:
+            data = readable(result_as_json(method, outcome)).encode()
+            if len(data) > MAX_RESULT_BYTES:
+                raise WrongResult(f"it has more than {MAX_RESULT_BYTES} bytes of JSON; use `raftctl show`")
+            return data
+
         try:
-            if self._forker is None or len(outcome) <= INLINE_BYTES or outcome[:1] != b"=":
-                return readable(result_as_json(method, outcome))
-            job = self._forker.run
-            text = await self._child.run(job, lambda _: readable(result_as_json(method, outcome)).encode())
-            return (text or b"").decode()
+            is_small = len(outcome) <= INLINE_BYTES or outcome[:1] != b"="
+            data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
+            return (data or b"").decode()
         except MethodRaised as error:
             # A machine with a `Database` undoes the command.
             stays = method.is_command and getattr(self._node.machine, "transactions", None) is None
             raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes, stays) from None
         except (WrongResult, ChildFailed) as error:
-            raise NotShown(f"{method.name} has run, but its result can't be shown: {error}") from None
+            raise NotShown(f"the method {method.name} has run, but its result can't be shown: {error}") from None
         except UpgradePending as error:
             raise BadRequest(f"{error}. Repeat the call when all servers have the new class") from None
 

@@ -39,6 +39,7 @@ _OF_NUMBERS = {
     "lt": "exclusiveMaximum",
     "multiple_of": "multipleOf",
 }
+_HASHABLE = ["null", "boolean", "number", "string"]
 _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: "date-time", kinds.TimeType: "time"}
 
 
@@ -89,7 +90,9 @@ class Schemas:
                 return _row([self._of(each, is_input) for each in kind.item_types], len(kind.item_types))
             case kinds.CollectionType():
                 unique = {"uniqueItems": True} if isinstance(kind, SETS) and is_input else {}
-                return {"type": "array", "items": self._of(kind.item_type, is_input), **_size(kind, "Items"), **unique}
+                # An array or an object would become a list or a dict, which no set can hold.
+                items = self._of(kind.item_type, is_input) or ({"type": _HASHABLE} if unique else {})
+                return {"type": "array", "items": items, **_size(kind, "Items"), **unique}
         if isinstance(kind, RECORDS):
             return {"$ref": self._prefix + self._name(kind, is_input)}
         if isinstance(kind, DICTS):

@@ -231,7 +231,8 @@ def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
     """
     Let clients call `check` with the arguments of a command or query before they send it. It may raise an exception.
 
-    Servers never call it. So it may use what differs between them, and the method can't rely on it.
+    It isn't part of the command: a server calls it only for `raftctl call` and HTTP, where it stands in for the client.
+    So it may use what differs between servers, and the method can't rely on it.
     """
 
     def mark(method: F) -> F:

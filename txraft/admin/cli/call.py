@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import re
 import shutil
+import textwrap
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -116,15 +118,17 @@ async def _call(client: AdminClient, screen: Screen, options: argparse.Namespace
     words, literal = (options.words, options.literal) if options.words else (options.literal[:1], options.literal[1:])
     methods = {each["name"]: each for each in about["methods"]}
     name = words[0] if words else ""
-    if not name or (name in about["parts"] and len(words) == 1):
+    if not words or (name in about["parts"] and len(words) == 1):
         listed = [each for each in about["methods"] if not name or f"{each['part']}.".startswith(f"{name}.")]
-        screen.answer(about | {"methods": listed}, [*map(printable, _listing(about, listed, name))])
+        lines = [*(_overview(about) if screen.is_terminal and not name else _listing(about, listed, name))]
+        screen.answer(about | {"methods": listed}, [*map(printable, lines)])
         return 0
     if name not in methods:
         raise BadArgument(f"{about['name']} has no command or query {quoted(name)}{suggestion(name, methods)}", "")
     method = methods[name]
     if options.explains:
-        screen.answer(method, [*map(printable, [f"{method['kind']} {method['signature']}", *_indented(method["doc"])])])
+        lines = [f"{method['kind']} {method['signature']}", *_indented(method["doc"]), *_records(about, method)]
+        screen.answer(method, [*map(printable, lines)])
         return 0
     request = _request(method, words[1:], literal)
     if options.watch:
@@ -170,6 +174,29 @@ async def _watch(client: AdminClient, screen: Screen, method: Answer, request: A
             seen = answer["digest"]
             _print(screen, answer["result_json"].encode(), may_indent=False)
     return 0
+
+
+def _overview(about: Answer) -> Iterator[str]:
+    """Name the methods of parts briefly. They would push the class's own ones off the screen."""
+    yield from _listing(about, [each for each in about["methods"] if not each["part"]], "")
+    for path, kind in about["parts"].items():
+        if names := [each["name"].rpartition(".")[2] for each in about["methods"] if each["part"] == path]:
+            yield from ("", f"The part {path} ({kind}): see `raftctl call {path}`")
+            yield from _indented(textwrap.fill(", ".join(names), max(30, shutil.get_terminal_size().columns - 11)))
+
+
+def _records(about: Answer, method: Answer) -> Iterator[str]:
+    """Yield a line with the fields of each class in a method's parameters."""
+    waiting, seen = [each["schema"] for each in method["parameters"]], set()
+    for schema in waiting:
+        for name in re.findall(r'"\$ref": "#/\$defs/([\w-]+)"', json.dumps(schema)):
+            if name not in seen and (record := about["$defs"].get(name)):
+                seen.add(name)
+                waiting.append(record)
+                fields = record.get("properties", {})
+                texts = [each if each in record.get("required", ()) else f"{each} (optional)" for each in fields]
+                form = f"an object with {', '.join(texts)}" if fields else f"an {record['type']}"
+                yield f"{name.removesuffix('-Input')} is {form}."
 
 
 def _listing(about: Answer, methods: Sequence[Answer], part: str) -> Iterator[str]:
