@@ -820,6 +820,16 @@ def test_a_blocking_loop_goes_on_after_a_cancellation_in_its_job(shop: Shop, nam
     assert (job.attempt, counts(shop, name)) == (2, (0, 0, 0))
 
 
+def test_a_timeout_of_gevent_ends_the_loop_only_if_it_is_outside_of_the_job(shop: Shop, name: str, records) -> None:
+    gevent = pytest.importorskip("gevent")
+    shop.mails.put("a", queue=name, attempts=2, backoff=timedelta())
+    with pytest.raises(gevent.Timeout) as raised, gevent.Timeout(DEADLINE_S) as outer:
+        for job in shop.mails.work(name):
+            with job, gevent.Timeout(DEADLINE_S) as inner:
+                raise outer if job.is_last_attempt else inner
+    assert (raised.value, counts(shop, name)) == (outer, (0, 0, 1))
+
+
 @pytest.mark.parametrize("where", ["main task", "task that outlives its client"])
 def test_ctrl_c_under_asyncio_uses_no_attempt(server: Server, shop: Shop, name: str, where: str) -> None:
     async def body(job: Any) -> None:

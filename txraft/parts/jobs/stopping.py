@@ -63,6 +63,10 @@ class Orders:
             return Cause.CANCELLED if is_order else Cause.TROUBLE
         if isinstance(error, BaseExceptionGroup):
             return max(map(self.cause_of, error.exceptions), key=lambda cause: cause.value)
+        gevent = sys.modules.get("gevent")
+        # The end of `with gevent.Timeout` has put its timer away, so that `with` was inside of the job.
+        if gevent is not None and isinstance(error, gevent.Timeout) and error.timer is gevent.Timeout().timer:
+            return Cause.TROUBLE
         return Cause.EXIT
 
     def _count_interrupts(self) -> int:
