@@ -64,6 +64,11 @@ class Open(Machine):
         return self.db.execute(sql, parameters)
 
     @query
+    def recurse(self, depth: int = 0) -> None:
+        self.db.execute(f"SELECT {depth}, date(0), random() FROM t")
+        self.recurse(depth + 1)
+
+    @query
     def sneak(self) -> None:
         self.write(sql=["INSERT INTO t (v) VALUES (1)"])
 
@@ -431,6 +436,12 @@ def test_a_full_disk_is_no_result_whatever_the_command_catches(log, monkeypatch)
         values(log)
 
 
+def test_a_query_that_recurses_without_end_is_no_trouble_of_the_server(log):
+    with pytest.raises(RecursionError):
+        log.ask(Open.recurse)
+    assert values(log) == ["first"]
+
+
 def test_a_transaction_that_ends_unasked_stops_the_server(log):
     log.replica.transactions.store.connection.is_late = lambda: True
     with pytest.raises(DatabaseFailed, match="SQLite has ended its transaction"):
@@ -466,6 +477,17 @@ def test_views_of_pages_stay_as_they_were_and_give_their_space_back():
         for view, expected in [*views, (live, model)] if step % 10 == 0 else ():
             assert [*map(view.read, range(len(view)))] == expected
     assert live.file.size < 200 * pages.PAGE_BYTES
+
+
+def test_the_size_limit_holds_while_the_new_pages_are_only_in_the_cache(tmp_path):
+    class Large(Open):
+        db: Database = Database("CREATE TABLE t (v)", max_bytes=40 << 20)
+
+    log = on_disk(Large, tmp_path)
+    for _ in range(4):
+        write(log, "INSERT INTO t VALUES (zeroblob(9 << 20))")
+    with pytest.raises(DatabaseError, match="is full"):
+        write(log, "INSERT INTO t VALUES (zeroblob(9 << 20))")
 
 
 def random_call(rng):

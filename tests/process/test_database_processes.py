@@ -1,5 +1,6 @@
 """A `Database` on real servers: kills, forked children, a full disk, a migration, a rebuild and a restore."""
 
+import asyncio
 import contextlib
 import pathlib
 import re
@@ -14,7 +15,7 @@ from tests.support import stored
 from tests.support.deployed import Deployed, deploy, stop
 from tests.support.processes import DEADLINE_S, RAFTCTL, free_ports, run, wait_until
 from tests.support.stored import Shop, Shop2
-from txraft.client import connect
+from txraft.client import AsyncClient, connect
 from txraft.parts import ConstraintError
 from txraft.parts.database.operators import export
 
@@ -23,6 +24,13 @@ pytestmark = pytest.mark.long
 SOURCE = pathlib.Path(stored.__file__).read_text()
 SETTINGS = "state_machine=bank:Shop", "min_election_timeout=1000", "max_election_timeout=2000"
 SNAPSHOTS = "snapshot_log_bytes=16KiB", "snapshot_log_limit=1000", "log_keep_entries=10"
+CATCHING = """
+        try:
+            self.db.execute("UPDATE orders SET note = zeroblob(?)", (size,))
+        except BaseException:
+            self.count = -1
+        return
+"""
 
 
 @pytest.fixture
@@ -58,7 +66,7 @@ class Orders:
 
     def _work(self):
         try:
-            while not self._is_over.wait(0.002):
+            while not self._is_over.wait(0.01):
                 self.ids.append(self.shop.order("ann", 1))
                 with contextlib.suppress(ConstraintError):
                     self.shop.order("ann" * 300, -1)
@@ -134,11 +142,16 @@ def test_servers_catch_up_by_snapshot_under_load_and_a_watch_sees_rows(tmp_path,
     succeeds(servers[0], "add", new.server_id)
     assert_equal([*servers, new])
     count = orders.end()
-    with client([new]) as shop:
-        watch = iter(shop.watch(Shop.totals))
-        assert next(watch) == (count, count)
-        shop.order("bob", 1)
-        assert next(watch) == (count + 1, count + 1)
+
+    async def watch():
+        async with AsyncClient(Shop, f"127.0.0.1:{new.client_port}", timeout=DEADLINE_S) as shop:
+            async for _, rows in shop.watch(Shop.totals):
+                if rows > count:
+                    break
+                await shop.call(Shop.order, "bob", 1)
+        return rows
+
+    assert asyncio.run(asyncio.wait_for(watch(), DEADLINE_S)) == count + 1
 
 
 @pytest.mark.soak
@@ -148,11 +161,7 @@ def test_a_full_disk_stops_one_server_with_advice_and_the_others_go_on(tmp_path,
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", data], check=False).returncode:
         pytest.skip("needs the right to mount a small disk")
     stack.callback(subprocess.run, ["umount", "--lazy", data], check=True)
-    catching = SOURCE.replace(
-        """self.db.execute("UPDATE orders SET note = randomblob(?) WHERE id % 3 = ?", (size % 20_000, size % 3))""",
-        """try:\n            self.db.execute("UPDATE orders SET note = zeroblob(?)", (size,))\n"""
-        """        except BaseException:\n            self.count = -1""",
-    )
+    catching = SOURCE.replace("        recent = ", CATCHING + "        recent = ")
     servers = deploy(tmp_path, stack, source=catching, settings=(*SETTINGS, "log_segment_bytes=256KiB"))
     full = outsider(tmp_path, stack, *SETTINGS, "log_segment_bytes=256KiB", f"data_dir={data}/raft")
     full.start(catching)

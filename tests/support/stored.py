@@ -41,7 +41,8 @@ class Shop(Machine):
 
     @command
     def annotate(self, size: int, fail: bool = False) -> None:
-        self.db.execute("UPDATE orders SET note = randomblob(?) WHERE id % 3 = ?", (size % 20_000, size % 3))
+        recent = "SELECT id FROM orders WHERE id % 3 = ? ORDER BY id DESC LIMIT 10"
+        self.db.execute(f"UPDATE orders SET note = randomblob(?) WHERE id IN ({recent})", (size % 20_000, size % 3))
         if fail:
             raise ValueError("as asked")
 

@@ -129,6 +129,13 @@ class Connection:
 
     # -- statements
 
+    def do(self, sql: str) -> None:
+        """Like `own`, for a statement without rows."""
+        try:
+            self._cursor.execute(sql)
+        except Exception as error:
+            raise self._failure(error) from error
+
     def own(self, sql: str, parameters: Any = ()) -> list[Any]:
         """Run a statement of txraft's own. :raises DatabaseFailed: for any error."""
         try:

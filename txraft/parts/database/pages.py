@@ -138,7 +138,7 @@ class Pages:
 
     def __init__(self, file: File) -> None:
         self.file = file
-        self._places = array("i")  # Where each page is in the file, in pages. -1: it was never written.
+        self.places = array("i")  # Where each page is in the file, in pages. -1: it was never written.
         self._sums = array("I")
         self._end = 0
         self._free = array("i")
@@ -150,11 +150,11 @@ class Pages:
         self._retired: deque[tuple[int, array[int]]] = deque()
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self.places)
 
     def read(self, number: int) -> bytes:
         """Return a page. :raises DatabaseFailed: it isn't what was written."""
-        place = self._places[number]
+        place = self.places[number]
         if place < 0:
             return _ZEROS
         page = self.file.read(PAGE_BYTES, place * PAGE_BYTES)
@@ -165,13 +165,13 @@ class Pages:
     def write(self, number: int, page: bytes) -> None:
         """Change or add a page."""
         assert self._frozen is None and len(page) == PAGE_BYTES
-        while number >= len(self._places):
-            self._places.append(-1)
+        while number >= len(self.places):
+            self.places.append(-1)
             self._sums.append(0)
-        place = self._places[number]
+        place = self.places[number]
         if place < 0 or (self._views and number < len(self._moved) and not self._moved[number]):
             self._retire(number)
-            place = self._places[number] = self._allocate()
+            place = self.places[number] = self._allocate()
         self._sums[number] = checksum(page)
         self.file.write(page, place * PAGE_BYTES)
 
@@ -179,12 +179,12 @@ class Pages:
         """Keep only so many pages."""
         for number in range(count, len(self)):
             self._retire(number)
-        del self._places[count:], self._sums[count:]
+        del self.places[count:], self._sums[count:]
 
     def _retire(self, number: int) -> None:
         is_held = number < len(self._moved) and not self._moved[number]
-        if self._places[number] >= 0:
-            (self._retired[-1][1] if is_held and self._retired else self._free).append(self._places[number])
+        if self.places[number] >= 0:
+            (self._retired[-1][1] if is_held and self._retired else self._free).append(self.places[number])
         if is_held:
             self._moved[number] = True
 
@@ -201,7 +201,7 @@ class Pages:
         if self._frozen is not None:
             return self
         view = Pages(self.file)
-        view._places, view._sums, view._frozen = self._places[:], self._sums[:], self
+        view.places, view._sums, view._frozen = self.places[:], self._sums[:], self
         self._newest += 1
         self._views.add(self._newest)
         self._moved = bytearray(len(self))
@@ -227,7 +227,7 @@ class Pages:
         """Add whole pages at the end."""
         count = len(chunk) // PAGE_BYTES
         self.file.write(chunk, self._end * PAGE_BYTES)
-        self._places.extend(range(self._end, self._end + count))
+        self.places.extend(range(self._end, self._end + count))
         self._sums.extend(checksum(chunk[at : at + PAGE_BYTES]) for at in range(0, len(chunk), PAGE_BYTES))
         self._end += count
 
@@ -243,17 +243,17 @@ class Pages:
     def describe(self) -> bytes:
         """Return what `adopt` needs to use these pages in the process that has forked this one."""
         content = self.file.data if isinstance(self.file, MemoryFile) else b""
-        return b"".join([len(self).to_bytes(_COUNT_BYTES), self._places.tobytes(), self._sums.tobytes(), content])
+        return b"".join([len(self).to_bytes(_COUNT_BYTES), self.places.tobytes(), self._sums.tobytes(), content])
 
     @classmethod
     def adopt(cls, file: File, description: bytes) -> Pages:
         """Return the pages that a child has written to this file."""
         pages, at = cls(file), _COUNT_BYTES
-        for table in (pages._places, pages._sums):
+        for table in (pages.places, pages._sums):
             size = int.from_bytes(description[:_COUNT_BYTES]) * table.itemsize
             table.frombytes(description[at : at + size])
             at += size
-        pages._end = max(pages._places, default=-1) + 1
+        pages._end = max(pages.places, default=-1) + 1
         if isinstance(file, MemoryFile):
             file.data[:] = description[at:]
         else:

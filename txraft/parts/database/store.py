@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
 from txraft.parts.database import schema
-from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
+from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 
@@ -31,9 +31,18 @@ SLOW_S = 0.1
 """A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
 
-SHARING = 500
-SHARED_BYTES = 32 << 20
+SHARING = 5000
+SHARED_BYTES = 8 << 20
 """So many commands share a transaction, unless SQLite needs this much more memory for their old pages."""
+
+CALLBACK_FRAMES = 16
+"""
+The calls that SQLite's callbacks need. A `RecursionError` in one would look like a failed disk, and a query that
+recurses without end could stop one server after the other.
+"""
+
+_UNWRITTEN_PAGES = 2 * (CACHE_KIB << 10) // PAGE_BYTES
+"""A database on disk has fewer pages than this that are only in SQLite's cache."""
 
 _log = Logger()
 
@@ -58,8 +67,10 @@ class Store:
         self._part = part
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
+        self._safe_pages = 0  # While the file has fewer, the database is surely within its limit.
+        self._most_sharing = 1
         self._depth = self._marked = 0  # The savepoints of the command, and how many of them SQLite knows.
-        self._sharing = self._memory_bytes = 0  # The commands in SQLite's transaction, and the memory before them.
+        self._sharing = self._memory_bytes = 0  # The commands in SQLite's transaction, and the memory that ends it.
         self._used_pages = 0  # Before this command. It may be too low if that is within the limit.
         self._is_migrating = self._is_query = self._has_deferred_keys = False
         self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
@@ -107,7 +118,8 @@ class Store:
             connection = self._connection = Connection(pages, self._part)
             schema.guard_rowids(connection)
             self._has_deferred_keys = schema.has_deferred_keys(connection)
-            self._used_pages = self._count_used(connection)
+            self._note_size(connection)
+        self._most_sharing = 1 if isinstance(pages.file, MemoryFile) else SHARING
         connection.is_late = self._is_late
 
     def detach(self) -> Pages:
@@ -144,6 +156,7 @@ class Store:
 
     def execute(self, sql: str, parameters: Any) -> tuple[list[Any], Statement]:
         """Run a statement of the machine's. Return its rows, and what is known of it."""
+        _require_stack(CALLBACK_FRAMES)
         connection = self._connection
         if connection is None or self.trouble is not None:
             connection = self.connection
@@ -156,11 +169,14 @@ class Store:
             self.fail(error)
             raise
         except BaseException as error:
-            if (self._marked or self._sharing or self._is_migrating) and not connection.raw.in_transaction:
-                raise self.fail(failure(self.directory, f"SQLite has ended its transaction at {error!r}")) from error
+            self._require_transaction(connection)
             if isinstance(error, Interrupted):
                 raise too_slow(sql) from None
             raise
+
+    def _require_transaction(self, connection: Connection) -> None:
+        if (self._marked or self._sharing or self._is_migrating) and not connection.raw.in_transaction:
+            raise self.fail(failure(self.directory, f"SQLite has ended its transaction at `{shown(connection.sql)}`"))
 
     def _prepare_write(self, connection: Connection, statement: Statement, sql: str) -> None:
         if statement.changes_schema:
@@ -171,10 +187,10 @@ class Store:
                 why = "the active version has no database yet; use it after `if self.version >= ...`"
             raise InvalidStatement(f"{why}, in `{shown(sql)}`")
         if not (self._sharing or self._marked):
-            connection.own("BEGIN")
-            self._memory_bytes = apsw.memory_used()
+            connection.do("BEGIN")
+            self._memory_bytes = apsw.memory_used() + SHARED_BYTES
         while self._marked < self._depth:
-            connection.own("SAVEPOINT s")
+            connection.do("SAVEPOINT s")
             self._marked += 1
             if self._has_deferred_keys:
                 self._had_broken_keys[self._marked] = _has_broken_keys(connection)
@@ -192,9 +208,14 @@ class Store:
 
     def commit(self, depth: int) -> None:
         if self._marked == depth or self.trouble is not None:
-            connection = self.connection
+            connection = self._connection
+            if connection is None or self.trouble is not None:
+                connection = self.connection
             try:
-                self._require_valid(connection, depth)
+                if self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages:
+                    self._require_valid(connection, depth)
+                elif depth == 1:
+                    self._used_pages = 0
                 self._release(connection)
             except DatabaseFailed as error:
                 self.fail(error)
@@ -214,12 +235,11 @@ class Store:
                     self._release(connection)
 
     def _release(self, connection: Connection) -> None:
-        connection.own("RELEASE s")
+        connection.do("RELEASE s")
         self._marked -= 1
         if not self._marked:
             self._sharing += 1
-            is_large = apsw.memory_used() > self._memory_bytes + SHARED_BYTES
-            if self._sharing >= SHARING or is_large or type(connection.pages.file) is MemoryFile:
+            if self._sharing >= self._most_sharing or apsw.memory_used() > self._memory_bytes:
                 self._end(connection, "COMMIT")
 
     def _end(self, connection: Connection, how: str) -> None:
@@ -252,6 +272,11 @@ class Store:
         if depth == 1:
             self._used_pages = used
 
+    def _note_size(self, connection: Connection) -> None:
+        self._used_pages = self._count_used(connection)
+        is_on_disk = not isinstance(connection.pages.file, MemoryFile)
+        self._safe_pages = self.max_bytes // PAGE_BYTES - _UNWRITTEN_PAGES if is_on_disk else 0
+
     def _count_used(self, connection: Connection) -> int:
         return int(connection.own("PRAGMA page_count")[0][0] - connection.own("PRAGMA freelist_count")[0][0])
 
@@ -264,7 +289,7 @@ class Store:
         self._max_bytes = max_bytes
         if self._connection is not None:
             with self._guarded():
-                self._used_pages = self._count_used(self.connection)
+                self._note_size(self.connection)
 
     def sizes(self) -> dict[str, float]:
         """Return the bytes that count for the limit, that limit, and the size of the file."""
@@ -318,6 +343,7 @@ class Store:
                 raise too_slow(connection.sql) from None
             finally:
                 self.end_query()
+                self._require_transaction(connection)
                 if may_try and connection.raw.in_transaction:
                     self._end(connection, "ROLLBACK")
 
@@ -369,6 +395,11 @@ class Store:
 
     def adopt(self, file: File, description: bytes) -> None:
         self.install(Pages.adopt(file, description))
+
+
+def _require_stack(frames: int) -> None:
+    if frames:
+        _require_stack(frames - 1)
 
 
 def _has_broken_keys(connection: Connection) -> bool:
