@@ -44,6 +44,7 @@ NAVIGATION = {
         "clients",
         "locks",
         "jobs",
+        "database",
         "coordinator",
         "embed",
         "state-machine",
