@@ -177,10 +177,16 @@ def test_a_client_keeps_its_lock_and_its_job_while_time_passes_and_a_dead_one_lo
     shop.locks.acquire("other", "dead", 10 * SECOND)
     for job in shop.mails.work():
         with job, shop.locks.hold("report", owner="ann") as hold:
-            cluster.pass_time(HOUR / 4)
+            cluster.pass_time(1000 * DAY)
             seen = hold.is_held, shop.locks.owner("report"), shop.locks.owner("other"), cluster.queued(Shop.mails)
     assert seen == (True, "ann", None, [])
     assert (job.attempt, shop.mails.totals().finished) == (1, 1)
+
+
+def test_after_time_has_passed_a_lease_has_its_usual_length(cluster, shop):
+    with shop.locks.hold("report", lease=10 * SECOND):
+        cluster.pass_time(DAY)
+        assert cluster.machine.locks.wake_at() == DAY + 10 * SECOND
 
 
 def test_a_holder_learns_of_a_loss_and_a_waiter_times_out(cluster, shop):

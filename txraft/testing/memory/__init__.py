@@ -17,6 +17,8 @@ M = TypeVar("M", bound=Machine)
 T = TypeVar("T")
 
 _MS = dt.timedelta(milliseconds=1)
+_YEAR_MS = dt.timedelta(days=365) // _MS
+"""One renewal can cover so much time."""
 
 
 class InMemory(Generic[M]):
@@ -87,15 +89,21 @@ class InMemory(Generic[M]):
         left_ms = -(-duration // _MS)
         with self._shared.turn:
             self._replica.advance(0)
-            while left_ms:
-                step_ms = min(left_ms, self._replica.until_timer_ms() or left_ms)
-                if self._shared.has_leases:
-                    # The timer may be the end of a lease, so its holder gets the last millisecond.
-                    self._replica.advance(step_ms - 1)
-                    self._shared.renew_leases()
-                    left_ms, step_ms = left_ms - (step_ms - 1), 1
-                self._replica.advance(step_ms)
-                left_ms -= step_ms
+            for passed_ms in range(0, left_ms, _YEAR_MS):
+                self._pass(min(left_ms - passed_ms, _YEAR_MS))
+            # A holder learns here that a timer has taken its lock.
+            self._shared.renew_leases(dt.timedelta())
+
+    def _pass(self, left_ms: int) -> None:
+        renewed: set[object] = set()
+        while left_ms:
+            # Another thread may begin to keep a lease that it has got just before.
+            if (leases := self._shared.leases()) - renewed:
+                self._shared.renew_leases(left_ms * _MS)
+                renewed = leases
+            step_ms = min(left_ms, self._replica.until_timer_ms() or left_ms)
+            self._replica.advance(step_ms)
+            left_ms -= step_ms
 
     def queued(self, jobs: Jobs[T], queue: str | None = None) -> list[T]:
         """

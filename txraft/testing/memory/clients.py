@@ -7,6 +7,7 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable, Generator
+from datetime import timedelta
 from math import inf
 from typing import Any, Self
 
@@ -17,6 +18,7 @@ from txraft.client.background import Background
 from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.remote import LoopCaller, part_for
 from txraft.errors import Stopped, Unavailable
+from txraft.parts.arguments import MAX_DURATION
 from txraft.testing.memory.replica import Replica
 from txraft.typed.calls import encode_call
 
@@ -49,20 +51,27 @@ class Shared:
             self._background = self._background or _Background(self.replica)
             return self._background
 
-    @property
-    def has_leases(self) -> bool:
-        """Whether a client holds a lock or a job."""
+    def leases(self) -> set[object]:
+        """Return an object for each lock and each job that a client holds."""
         keeper = self._background and self._background.keeper
-        return bool(keeper and keeper.kept)
+        return {*keeper.kept} if keeper else set()
 
-    def renew_leases(self) -> None:
-        """Let the clients renew their leases, and wait until they have the answers."""
-        background, is_done = self.background(), threading.Event()
+    def renew_leases(self, extra: timedelta) -> None:
+        """
+        Let the clients renew their leases, and wait until they have the answers.
+
+        :param extra: each lease gets so much more time. That replaces all the renewals that this time would need.
+        """
+        background, is_done = self._background, threading.Event()
+        if background is None or not self.leases():
+            return
 
         def renew() -> None:
             try:
+                background.extra = extra
                 background.keeper.renew_all()
             finally:
+                background.extra = timedelta()
                 # After the calls, which are timers, too.
                 background.call_later(0, is_done.set)
 
@@ -76,8 +85,11 @@ class _Background(Background):
     def __init__(self, replica: Replica) -> None:
         super().__init__("localhost", inf, None, ("", ""), lambda: self._driver.protocol)
         self._replica = replica
+        self.extra = timedelta()  # See `Shared.renew_leases`.
 
     def call(self, method: Method, args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
+        args = tuple(min(each + self.extra, MAX_DURATION) if isinstance(each, timedelta) else each for each in args)
+
         def make_call() -> None:
             try:
                 outcome = self._replica.outcome(method, encode_call(method, args, {}), None)
