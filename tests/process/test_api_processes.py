@@ -39,7 +39,7 @@ expected-statuses = ["2xx", "409", "422"]
 # No schema can say what a cron expression or a time zone is.
 [[operations]]
 include-path = "/call/schedule.add"
-checks.positive_data_acceptance.enabled = false
+checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "409", "422"]
 
 # These return tuples. Schemathesis 4.32 rewrites `prefixItems` in a response's schema, and then refuses its own result.
 [[operations]]
