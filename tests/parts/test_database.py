@@ -64,9 +64,11 @@ class Open(Machine):
         return self.db.execute(sql, parameters)
 
     @query
-    def recurse(self, depth: int = 0) -> None:
-        self.db.execute(f"SELECT {depth}, date(0), random() FROM t")
-        self.recurse(depth + 1)
+    def recurse(self) -> None:
+        # So that SQLite has to read the file.
+        self._txraft_undo.store.connection.raw.release_memory()
+        self.db.execute("SELECT * FROM days")
+        self.recurse()
 
     @query
     def sneak(self) -> None:

@@ -6,8 +6,9 @@ import tempfile
 from types import SimpleNamespace
 
 import pytest
+from twisted.application.service import Service
 from twisted.internet import reactor
-from twisted.internet.defer import inlineCallbacks
+from twisted.internet.defer import Deferred, inlineCallbacks
 from twisted.internet.task import Clock
 from twisted.trial.unittest import TestCase
 
@@ -30,8 +31,9 @@ class Children(TestCase):
     def setUp(self):
         self.replica, self.clock, self.failures = TypedStateMachine(Shop), Clock(), []
         directory = self.enterContext(tempfile.TemporaryDirectory())
-        node = SimpleNamespace(fail_with=self.failures.append)
-        self.addCleanup(MachineFiles(self.replica.txraft_files, directory, node, self.clock).stopService)
+        self.node = Service()
+        self.node.fail_with = self.failures.append
+        self.service = MachineFiles(self.replica.txraft_files, directory, self.node, self.clock)
         self.forker = HoldingForker(reactor, 60, self.replica.txraft_files)
         self.replica.apply(1, [self.replica.upgrade, ORDER], 1000)
 
@@ -61,6 +63,14 @@ class Children(TestCase):
         yield self.assertFailure(self.forker.run(lambda alive: b"".join(self.replica.chunks())), ChildFailed)
         self.clock.advance(0)
         assert ["is damaged" in str(each) for each in self.failures] == [True]
+
+    def test_the_rows_last_until_the_node_has_stopped(self):
+        stopped = Deferred()
+        self.node.stopService = lambda: stopped
+        self.service.stopService()
+        assert self.replica.snapshot()
+        stopped.callback(None)
+        assert not self.replica.transactions.store.is_open
 
     def test_the_entry_is_not_blamed_for_trouble(self):
         self.replica.transactions.store.fail(DatabaseFailed("the disk is full"))

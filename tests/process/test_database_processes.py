@@ -114,6 +114,9 @@ def test_acknowledged_rows_survive_kills_and_are_in_a_backup(tmp_path, stack):
         assert plain.execute("SELECT count(*), (SELECT * FROM pragma_integrity_check) FROM orders").fetchall() == [
             (count, "ok")
         ]
+    orders.shop.order("bob", 1)
+    stop(*servers)
+    assert not any("no snapshot" in server.output for server in servers)
 
 
 def outsider(directory, stack, *lines):

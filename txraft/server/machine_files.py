@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from twisted.application.service import Service
+from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -23,10 +23,12 @@ def files_of(machine: object) -> Files | None:
     return files if isinstance(files, Files) else None
 
 
-class MachineFiles(Service):
-    """Start this before the node, so that it stops after the node's last snapshot."""
+class MachineFiles(MultiService):
+    """The parent of the node, since the files must last until the snapshot at its stop is written."""
 
     def __init__(self, files: Files, directory: str, node: RaftNode, reactor: Any) -> None:
+        super().__init__()
+        node.setServiceParent(self)
         self._files, self._node, self._reactor, self._pid = files, node, reactor, os.getpid()
         files.keep_in(os.path.abspath(directory))
         files.on_trouble = self._on_trouble
@@ -36,10 +38,10 @@ class MachineFiles(Service):
         if os.getpid() == self._pid:
             self._reactor.callLater(0, self._node.fail_with, error)
 
-    def stopService(self) -> None:
-        """Free the files. The process of an embedded server goes on."""
-        super().stopService()
-        self._files.use(None)
+    def stopService(self) -> Deferred[None]:
+        """Stop the node, and then free the files. The process of an embedded server goes on."""
+        stopped: Deferred[Any] = super().stopService()
+        return stopped.addCallback(lambda _: self._files.use(None))
 
 
 @implementer(IForker)
