@@ -65,9 +65,9 @@ class Open(Machine):
 
     @query
     def recurse(self) -> None:
-        # So that SQLite has to read the file.
-        self._txraft_undo.store.connection.raw.release_memory()
-        self.db.execute("SELECT * FROM days")
+        # To make a new generator is the deepest of SQLite's callbacks.
+        vars(self).pop("random", None)
+        self.db.execute("SELECT random()")
         self.recurse()
 
     @query
