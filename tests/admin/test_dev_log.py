@@ -57,7 +57,7 @@ def test_leaders_and_changes_of_health_are_news_until_the_stop(logs, shown):
     for each in [*story, story[0]]:
         logs.add("n1", event(*each))
     logs.release(is_serving=False)
-    for each in story:
+    for each in [*story, ("txraft.node.leadership.Succession", "warn", "stopping as the leader")]:
         logs.add("n1", event(*each))
     assert [line[13:] for line in shown] == ["leader in term 3", "warning: Degraded", "Healthy"]
 

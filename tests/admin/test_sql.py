@@ -125,7 +125,7 @@ def test_mistakes_are_named_and_reach_no_log(site):
         (["--write", "SELECT 1"], "leave out --write"),
         (["--write", "UPDATE orders SET amount = 2 - id"], "positive"),
         (["--write", f"UPDATE orders SET amount = {endless}"], "index"),
-        (["--write", "DROP TABLE orders"], "DROP TABLE"),
+        (["--write", "DROP TABLE orders"], "can change the schema"),
         (["--write", "DROP INDEX by_customer"], "can change the schema"),
         (["--write", "ALTER TABLE orders ADD COLUMN x"], "can change the schema"),
         (["--write", "CREATE INDEX i ON orders (amount)"], "can change the schema"),

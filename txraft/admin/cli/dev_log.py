@@ -15,6 +15,7 @@ MAX_MESSAGES = 1000
 _EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>\S*)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)
 _VERDICT = "txraft.monitoring.monitor."
 _LINKS = "txraft.net.connections"
+_LEADERSHIP = "txraft.node.leadership."
 _MIGRATIONS = "txraft.node.migrations"
 _NEW_LEADER = "leader in term "
 _LEVELS = {"warn": "warning: ", "error": "error: ", "critical": "error: "}
@@ -87,6 +88,9 @@ class ServerLogs:
         if source == _LINKS and level == "warn":
             # Links come and go with the servers. The verdict says if one is missing for long.
             return False
+        if source.startswith(_LEADERSHIP) and level == "warn":
+            # When all servers stop, the last leader finds no successor.
+            return self._is_serving
         if level in _LEVELS or source == _MIGRATIONS or not source.startswith(("txraft.", "twisted.", "-")):
             return True
         return self._is_serving and text.startswith(_NEW_LEADER)
