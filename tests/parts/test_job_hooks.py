@@ -11,7 +11,7 @@ from twisted.logger import capturedLogs
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.parts import Database, Failed, Jobs, Locks, Schedule, on_failed
-from txraft.testing import pass_time
+from txraft.testing import InMemory, pass_time
 from txraft.typed.state_machine import TypedStateMachine
 
 
@@ -150,6 +150,10 @@ class Stored(Machine):
         self.jobs.complete(id, token)
         raise ValueError("as asked")
 
+    @command
+    def put_half_an_emoji(self) -> None:
+        self.jobs.put("\ud83d", attempts=1)
+
     @query
     def effects(self) -> tuple[int, int, int]:
         return self.count, len(self.db.execute("SELECT * FROM lost")), len(self.jobs.listing("later"))
@@ -164,6 +168,17 @@ def test_with_a_database_only_the_hook_is_rolled_back(payload: str, effects: tup
         log.call(Stored.complete_and_raise, 1, 1)
     assert log.call(Stored.jobs.fail, 1, 1, "oops")
     assert (log.ask(Stored.effects), len(log.ask(Stored.jobs.failed))) == (effects, 1)
+
+
+def test_a_job_that_cannot_be_delivered_fails_although_its_claim_is_rolled_back() -> None:
+    stored, seen = InMemory(Stored).connect(), []
+    for payload in "ab":
+        stored.put_half_an_emoji()
+        stored.jobs.put(payload)
+    for job in stored.jobs.work():
+        with job:
+            seen.append(job.payload)
+    assert (seen, stored.effects(), stored.jobs.totals().finished) == (["a", "b"], (2, 2, 2), 2)
 
 
 async def waits(self, job): ...

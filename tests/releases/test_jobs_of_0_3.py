@@ -74,6 +74,7 @@ class Old(Machine):
     own: Own
 
 
+@pytest.mark.soak
 def test_a_random_log_of_0_3_gives_the_same_outcomes_and_snapshots(release, tmp_path):
     done = run(["env", f"PYTHONPATH={release}", sys.executable, "-c", RECORDER], tmp_path)
     assert done.returncode == 0, done.stderr
