@@ -2,6 +2,7 @@
 Measures `raftctl show` at the leader of three servers with a large state: python benchmarks/show.py [--records N]
 
 It checks that all records come out. Like `pauses.py`, it prints the time, the servers' pauses and their elections.
+A busy host causes elections by itself, so an idle phase follows for comparison.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ def main() -> None:
             time.sleep(5)  # The pauses of the load belong to no phase.
             leader = next(server for server in servers if status(server).get("role") == "leader")
             command = [sys.executable, "-m", "txraft.admin.cli.raftctl", "show", "--config", "raft.conf"]
+            began = time.monotonic()
             with phase(f"show {options.records:,} records", servers):
                 output = subprocess.run(command, cwd=leader.directory, check=True, stdout=subprocess.PIPE).stdout
+            with phase("nothing, for as long", servers):
+                time.sleep(time.monotonic() - began)
             records = json.loads(output)["records"]["0"]
             assert [each["tries"] for each in records.values()] == [*range(options.records)]
             print(f"  all records are there, in {len(output) / (1 << 20):.0f} MiB")
