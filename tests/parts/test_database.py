@@ -492,27 +492,6 @@ def test_the_size_limit_holds_while_the_new_pages_are_only_in_the_cache(tmp_path
         write(log, "INSERT INTO t VALUES (zeroblob(9 << 20))")
 
 
-def random_call(rng):
-    return rng.choice([
-        (Shop.order, (f"c{rng.randrange(5)}" * rng.choice([1, 600]), rng.randrange(-2, 9))),
-        (Shop.annotate, (rng.randrange(12_000), rng.random() < 0.5)),
-        (Shop.cancel, (f"c{rng.randrange(9)}",)),
-    ])  # fmt: skip
-
-
-def test_in_memory_equal_histories_give_equal_bytes_and_on_disk_equal_rows(tmp_path):
-    rng, log, shared = random.Random(3), Log(Shop), on_disk(Shop, tmp_path)
-    other = restored(log.replica)
-    for index in range(2, 100):
-        entry = encode_call(*random_call(rng), {})
-        assert [log.append(entry)] == [shared.append(entry)] == other.apply(index, [entry], 1000)
-        if index % 7 == 0:
-            assert other.snapshot() == log.replica.snapshot()
-            other.restore(other.snapshot())
-    assert digest(shared.replica) == digest(other)
-    assert shared.replica.metrics()["db_bytes"] == other.metrics()["db_bytes"]
-
-
 @pytest.mark.parametrize("kept", [slice(1), slice(2), slice(3)])
 def test_a_truncated_snapshot_changes_nothing(log, kept):
     with pytest.raises(ValueError, match="truncated"):

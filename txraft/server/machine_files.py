@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, fail
@@ -14,13 +14,14 @@ from zope.interface import implementer
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node import RaftNode
 from txraft.node.forking import Forker, IForker, Job
-from txraft.typed.stores import Files
+
+if TYPE_CHECKING:
+    from txraft.typed.stores import Files
 
 
 def files_of(machine: object) -> Files | None:
     """Return the files of a state machine; None if it has none."""
-    files = getattr(machine, "txraft_files", None)
-    return files if isinstance(files, Files) else None
+    return getattr(machine, "txraft_files", None)
 
 
 class MachineFiles(MultiService):
