@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 from typing import TypeVar, cast
 
 from txraft.errors import WrongVersion
@@ -34,6 +35,9 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
     if not is_machine(machine):
         raise TypeError(f"{machine!r} is no subclass of txraft.Machine; write load_backup(Bank, path)")
     replica, path = TypedStateMachine(machine), os.fspath(path)
+    if replica.txraft_files is not None:
+        # The rows of a `Database` may not fit into the memory, least of all twice for a migration.
+        replica.txraft_files.keep_in(tempfile.gettempdir())
     restoring = replica.restoring()
     with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
         # First, so that damage isn't blamed on the class.
