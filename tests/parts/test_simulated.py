@@ -121,7 +121,7 @@ def test_clients_never_hold_a_lock_at_the_same_time_or_finish_the_same_job(seed:
     network = Network(cluster, seed)
     cluster.start()
     clients = [Client(network, name) for name in ("ann", "bob", "cid")]
-    for _ in range(10):
+    for _ in range(15):
         cluster.run(network.rng.uniform(0, 3))
         if (leader := cluster.leader()) is not None:
             leader_id = leader.settings.server_id
