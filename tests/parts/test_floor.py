@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.lone_parts import seconds
-from txraft import Machine
+from txraft import Machine, migration
 from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
 from txraft.config.plugins import id_of
 from txraft.core.levels import Level
@@ -34,7 +34,13 @@ class Extended(Plain):
     more: Locks
 
 
-Extended.__name__ = "Plain"
+class Migrated(Extended):
+    @migration
+    def from_version_1(self, old: Plain) -> None:
+        pass
+
+
+Extended.__name__ = Migrated.__name__ = "Plain"
 
 
 def cluster_of(machine: Any = Coordinator, **settings: Any) -> Cluster:
@@ -58,11 +64,11 @@ def call(cluster: Cluster, method: Any, *args: object, **kwargs: object) -> Any:
     return results[0]
 
 
-def recovered(old: Cluster, members: tuple[str, ...] = ()) -> Cluster:
+def recovered(old: Cluster, members: tuple[str, ...] = (), machine: Any = Coordinator) -> Cluster:
     """Return a stopped cluster with the recovered disk of s1, and two empty servers. An hour has passed."""
     old.run(0.5)
     old.stop()
-    new = cluster_of(size=1, passive=2)
+    new = cluster_of(machine, size=1, passive=2)
     for server in new.servers.values():
         server.wall_shift_ms = old.servers["s1"].wall_shift_ms + 3_600_000
     server = new.servers["s1"]
@@ -157,6 +163,20 @@ def test_a_cluster_that_was_never_recovered_counts_on_after_a_restart(old: Clust
     old.crash("s1")
     old.start()
     assert (call(old, locks.renew, "a", 1), call(old, locks.acquire, "b", "x")) == (True, 2)
+
+
+def test_a_part_that_a_migration_adds_after_the_recovery_begins_at_the_floor_too() -> None:
+    old = cluster_of(Plain, size=1)
+    old.start()
+    assert call(old, Plain.locks.acquire, "a", "x") == 1
+    new = recovered(old, machine=Migrated)
+    new.start("s1")
+    assert new.run_until(lambda: new.servers["s1"].machine.version_in_force == 2, 10)
+    token = call(new, Migrated.more.acquire, "a", "x", HOUR)
+    assert min(token, call(new, Migrated.locks.acquire, "b", "x")) > 1000 * NOW_MS
+    new.crash("s1")
+    new.start("s1")
+    assert call(new, Migrated.more.renew, "a", token) is True
 
 
 # -- the entry
