@@ -247,6 +247,24 @@ def test_a_holder_takes_no_answer_from_another_cluster():
     assert sent[0]["cluster_id"] == cluster_id != ""
 
 
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_holder_learns_of_a_restored_cluster_only_at_an_address_that_it_was_given(is_named):
+    site = Site()
+    client = site.client()
+    site.servers.result(client.lock("acquire", TAKE, 3, 0))
+    # As after a restore: these servers aren't the cluster that has answered. Their token 1 is another holder's.
+    client._cluster = {"cluster_id": "before the restore"}
+    if not is_named:
+        site.cluster.crash(site.node.settings.server_id)
+    answer = site.servers.result(client.lock("renew", {"name": "a", "token": 1, "lease_ms": 1000}, 3, 0))
+    if is_named:
+        assert answer["is_held"] is False
+        site.servers.result(client.lock("release", {"name": "a", "claim": "x"}, 3, 0))
+        assert site.call_query(Coordinator.locks.size) == 0
+    else:
+        assert "isn't part of the cluster" in str(answer)
+
+
 def test_a_semaphore_of_the_same_name_is_refused_at_once():
     site = Site()
     site.call(Coordinator.locks.acquire, "a", "z", count=2)

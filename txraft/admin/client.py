@@ -425,20 +425,26 @@ class AdminClient:
         give_up_at = clock.seconds() + patience_s
         while True:
             failures: list[TxraftError] = []
-            servers = [*dict.fromkeys([self.last_asked, *self._known])]
-            for server in servers:
+            before = self._cluster
+            attempts = [(server, before) for server in dict.fromkeys([self.last_asked, *self._known])]
+            for server, cluster in attempts:
                 try:
-                    answer = await self._asker.ask(server, "POST", path, body | self._cluster, attempt_s)
+                    answer = await self._asker.ask(server, "POST", path, body | cluster, attempt_s)
                 except TxraftError as error:
                     if problem_in(error).code == "bad_request":
                         raise
                     failures.append(error)
-                    if (leader := _leader_in(error)) is not None and leader not in servers:
-                        servers.append(leader)
+                    if (leader := _leader_in(error)) is not None and (leader, before) not in attempts:
+                        attempts.append((leader, before))
+                    if cluster and problem_in(error).code == "not_found" and server in self._servers:
+                        # If no member answers, the cluster at the user's address may be a restored or recovered one.
+                        attempts.append((server, {}))
                     continue
                 self.last_asked, self._cluster = server, {"cluster_id": answer["cluster_id"]}
                 self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
-                return answer
+                # A token of one cluster means nothing in another.
+                is_void = "token" in body and before not in ({}, self._cluster)
+                return answer | {"is_held": False} if is_void else answer
             passing = [each for each in failures if problem_in(each).code in _PASSING or str(each).endswith(TIMED_OUT)]
             # Before the first answer, the addresses or the token are probably wrong.
             if clock.seconds() >= give_up_at or not (passing or self._cluster):
