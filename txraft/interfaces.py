@@ -307,6 +307,7 @@ class IMachineWithParts(IVersionedMachine):
     A versioned machine whose parts have versions of their own. Its `upgrade` puts all of them in force.
 
     Its plugin's `version` lists them after its own, sorted by name: `2,locks=1,mails=3`. Without parts, it is a number.
+    A name that no attribute can have, `txraft-parts`, stands for the revision of txraft's own parts.
     """
 
     parts_in_force = Attribute("The version of each part that all replicas follow, by the part's name.")

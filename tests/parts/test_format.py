@@ -1,7 +1,7 @@
 """
-The parts' state and commands are a format. A log and a snapshot of each released version must keep their meaning.
+The parts' state and commands are a format. A log and a snapshot of each released revision must keep their meaning.
 
-Never change a file in `data`. When a part gets a new version, add one: `python -m tests.parts.test_format NAME`.
+Never change a file in `data`. When a part gets a new revision, add one: `python -m tests.parts.test_format NAME`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def story() -> list[bytes | int | None]:
         *(call(mails.claim, worker) for worker in ("w1", "w2")),
         call(mails.finish_and_claim, 6, 4, "w1"),
         call(schedule.add, "minute", cron="* * * * *", missed="none"),
-        *new_in_version_2(),
+        *new_in_revision_2(),
         None,
         *(call(locks.renew, "two", token, seconds(20)) for token in (1, FLOOR + 1)),
         call(locks.finish_once, "hourly", "a", 3, give_back=True),
@@ -106,8 +106,8 @@ def story() -> list[bytes | int | None]:
     ]
 
 
-def new_in_version_2() -> list[bytes | int]:
-    """Return steps after which each attribute of version 2 is in use. They end with the floor of a restore."""
+def new_in_revision_2() -> list[bytes | int]:
+    """Return steps after which each attribute of revision 2 is in use. They end with the floor of a restore."""
     locks, mails, schedule = Frozen.locks, Frozen.mails, Frozen.schedule
     return [
         call(locks.once, "hourly", timedelta(hours=1), "a", "host 1"),

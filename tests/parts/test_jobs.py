@@ -372,10 +372,10 @@ def test_a_claim_says_how_many_attempts_its_job_has() -> None:
 # -- complete
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_a_job_is_completed_once_and_only_by_its_worker(version: int) -> None:
+@pytest.mark.parametrize("revision", [1, 2])
+def test_a_job_is_completed_once_and_only_by_its_worker(revision: int) -> None:
     jobs = Jobs()
-    jobs.version = version
+    jobs._txraft_revision = revision
     jobs.put("a", key="k")
     jobs.claim("slow")
     spend(jobs, 30)
@@ -417,10 +417,10 @@ def test_nothing_that_the_worker_does_then_brings_a_completed_job_back(end: Call
 # -- cancel, drop and listing
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(version: int) -> None:
+@pytest.mark.parametrize("revision", [1, 2])
+def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(revision: int) -> None:
     jobs = Jobs(max_jobs=30)
-    jobs.version = version
+    jobs._txraft_revision = revision
     jobs.put("fails", attempts=1)
     run(jobs, "oops")
     for number in range(2, 32):
@@ -430,7 +430,7 @@ def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(version: int) -> N
     assert [jobs.cancel(5), jobs.cancel(5), jobs.cancel(key="4", queue="q"), jobs.cancel(key="4")] == [1, 0, 0, 1]
     jobs.check()
     assert jobs.overview() == [QueueInfo("", waiting=27, ready=27, running=1, failed=1, due=timedelta())]
-    assert bool(jobs._cancelled) == (version == 2), "version 1 has no such attribute in its snapshots"
+    assert bool(jobs._Jobs__cancelled) == (revision == 2), "revision 1 has no such attribute in its snapshots"
     assert [jobs.put("again", key="4"), jobs.put("fits")] == [32, 33]
     assert [run(jobs) for _ in range(3)] == [3, 6, 7]
 
@@ -484,16 +484,16 @@ def test_the_queue_of_dead_workers_ends_and_one_live_worker_keeps_its_own() -> N
     spend(jobs, 10)
     assert [each.name for each in jobs.overview()] == ["kept"]
     spend(jobs, 60)
-    assert (jobs.overview(), jobs.wake_at(), jobs._quiet) == ([], None, {})
+    assert (jobs.overview(), jobs.wake_at(), jobs._Jobs__quiet) == ([], None, {})
 
 
-def test_queues_that_version_1_has_left_behind_end_too() -> None:
+def test_queues_that_revision_1_has_left_behind_end_too() -> None:
     jobs = Jobs()
-    jobs.version = 1
+    jobs._txraft_revision = 1
     jobs.claim("dead", queue="gone")
     spend(jobs, 1000)
     assert (len(jobs.overview()), jobs.wake_at()) == (1, None)
-    jobs.version = 2
+    jobs._txraft_revision = 2
     jobs.put("a")
     spend(jobs, 0)
     spend(jobs, 60)
@@ -536,8 +536,8 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     jobs.check()
 
 
-@pytest.mark.parametrize(("seed", "version"), [(1, 2), (2, 2), (3, 1)])
-def test_a_rollback_restores_the_state_with_its_order(seed: int, version: int, monkeypatch) -> None:
+@pytest.mark.parametrize(("seed", "revision"), [(1, 2), (2, 2), (3, 1)])
+def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, monkeypatch) -> None:
     def exact_state() -> str:
         state = {name: getattr(jobs, name) for name in attributes_of(Jobs)}
         return repr({name: sorted(value) if isinstance(value, set) else value for name, value in state.items()})
@@ -545,7 +545,7 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, version: int, m
     monkeypatch.setattr(hooks, "_report", lambda *_: None)
     rng, shop, used = random.Random(seed), Shop(), set()
     jobs, undo = shop.jobs, Undo([vars(shop), vars(shop.jobs)])
-    vars(jobs).update(version=version, _txraft_undo=undo)
+    vars(jobs).update(_txraft_revision=revision, _txraft_undo=undo)
     shop.elapsed = timedelta()
     for _ in range(300):
         for _ in range(2):
@@ -553,10 +553,10 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, version: int, m
         before, savepoint = exact_state(), undo.begin()
         for _ in range(rng.choice([1, 2, 12])):
             random_step(jobs, rng)
-            used |= {name for name in ("_prefetched", "_singles", "_cancelled", "_quiet") if getattr(jobs, name)}
+            used |= {each for each in ("prefetched", "singles", "cancelled", "quiet") if vars(jobs)[f"_Jobs__{each}"]}
         undo.rollback(savepoint)
         assert exact_state() == before
-    assert len(used) == (4 if version == 2 else 0)
+    assert len(used) == (4 if revision == 2 else 0)
 
 
 def test_a_rollback_in_a_long_queue_is_quick_and_keeps_each_order_that_counts() -> None:

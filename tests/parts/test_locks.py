@@ -115,9 +115,9 @@ def test_a_wrong_argument_is_named_and_changes_nothing(wrong: dict, text: str) -
 
 def test_a_holder_has_the_time_at_which_it_got_the_lock() -> None:
     locks = Locks()
-    start, locks.version = locks.now, 1
+    start, locks._txraft_revision = locks.now, 1
     locks.acquire("a", "old", count=2)
-    locks.version = 2
+    locks._txraft_revision = 2
     for claim in ("first", "second"):
         locks.now += seconds(1)
         locks.acquire("a", claim, count=2)

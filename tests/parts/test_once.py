@@ -102,13 +102,13 @@ def test_the_runs_of_the_last_thousand_names_are_kept_beyond_their_periods():
         turns(locks, [number * 3600], name="hourly" if number % 2 else f"report {number}")
         turns(locks, [number * 3600], name=f"mail {number}")
     names = [run.name for run in locks.last_runs(1000)]
-    assert (len(locks._runs), names[:4]) == (1000, ["mail 1499", "hourly", "mail 1498", "report 1498"])
+    assert (len(locks._Locks__runs), names[:4]) == (1000, ["mail 1499", "hourly", "mail 1498", "report 1498"])
     assert (locks.last_run("mail 0"), locks.last_run("mail 1000").started) == (None, MIDNIGHT + 1000 * HOUR)
 
 
-def test_version_1_records_no_run():
+def test_revision_1_records_no_run():
     locks = Locks()
-    locks.version = 1
+    locks._txraft_revision = 1
     assert (locks.once("a", HOUR, "x"), locks.finish_once("a", "x", 1, True), locks.last_runs()) == (True, False, [])
     assert not locks.once("a", HOUR, "y")
 

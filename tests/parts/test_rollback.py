@@ -37,7 +37,7 @@ def use_schedule(schedule: Schedule, rng: random.Random) -> None:
     name = rng.choice("abcd")
     rules = [{"every": seconds(5)}, {"cron": "*/7 * * * * *"}, {"cron": "@daily", "zone": "Nowhere"}]
     options: Any = {**rng.choice(rules), "missed": rng.choice(["all", "last"])}
-    overlap = schedule.version == 1 or rng.random() < 0.5
+    overlap = schedule._txraft_revision == 1 or rng.random() < 0.5
     rng.choice(
         [
             *[lambda: schedule.add(name, **options, overlap=overlap)] * 2,
@@ -52,17 +52,17 @@ def text_of(machine: Any) -> str:
     return repr([[getattr(part, name) for name in attributes_of(type(part))] for part in parts_in(machine).values()])
 
 
-@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("revision", [1, 2])
 @pytest.mark.parametrize(("kind", "use"), [(Locks, use_locks), (Schedule, use_schedule)], ids=["locks", "schedule"])
-def test_a_rollback_leaves_the_state_as_it_was(kind: Any, use: Callable[..., None], version: int, monkeypatch) -> None:
+def test_a_rollback_leaves_the_state_as_it_was(kind: Any, use: Callable[..., None], revision: int, monkeypatch) -> None:
     monkeypatch.setattr("txraft.parts.locks.state.MAX_RUNS", 3)
-    rng, machine = random.Random(version), kind()
+    rng, machine = random.Random(revision), kind()
     machine.now, parts = datetime(2030, 1, 1, tzinfo=UTC), parts_in(machine).values()
     if kind is Schedule:
         machine.jobs.set_limits(4)
     undo = Undo([*map(vars, parts)], OF_ENTRY)
     for part in parts:
-        vars(part).update(_txraft_undo=undo, version=version)
+        vars(part).update(_txraft_undo=undo, _txraft_revision=revision)
 
     def transaction(depth: int) -> None:
         before, savepoint = text_of(machine), undo.begin()

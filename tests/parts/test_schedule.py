@@ -262,9 +262,9 @@ def test_without_overlap_a_slot_is_skipped_while_the_last_job_waits_or_runs(rule
     assert slots(schedule) == hours(15, 16)
 
 
-def test_version_1_refuses_what_a_server_of_0_3_would_refuse() -> None:
+def test_revision_1_refuses_what_a_server_of_0_3_would_refuse() -> None:
     schedule = schedule_at()
-    schedule.version = 1
+    schedule._txraft_revision = 1
     with pytest.raises(UpgradePending, match="upgrade txraft on all servers"):
         schedule.add("report", every=HOUR, overlap=False)
     with pytest.raises(ValueError, match="an interval has no time zone"):

@@ -64,9 +64,7 @@ pickle.dump(log, open("log", "wb"))
 
 
 class Own(Jobs[int]):
-    """With 0.3, this class had a version 2 of its own, which had nothing to do with that of `Jobs`."""
-
-    version = 3
+    version = 2
 
 
 class Old(Machine):
@@ -133,8 +131,8 @@ def test_workers_of_each_release_serve_a_cluster_before_and_after_its_upgrade(re
             cluster.jobs.cancel(1)
         terminate(server)
         stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], tmp_path))
-        wait_until(lambda: "version 2 of Coordinator.jobs" in (tmp_path / "output").read_text(), "the upgrade")
-        wait_until(lambda: answers("c"), "the new worker uses version 2")
+        wait_until(lambda: "revision 2 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
+        wait_until(lambda: answers("c"), "the new worker uses revision 2")
         assert answers("bad", "x" * 100_000, "last") is True
         assert old_worker.wait(DEADLINE_S) == 0
     assert "['OSError: as asked', 'OSError: as asked'] True 2" in (tmp_path / "output").read_text()

@@ -102,7 +102,7 @@ class Coordination:
             places = [(path, queue, jobs) for path, jobs in (await self._jobs_now(part)).items()]
         rows: list[Answer] = []
         for path, name, jobs in places:
-            found = jobs.listing(name, state, min(count + 1 - len(rows), MAX_ROWS), after)
+            found = _own(jobs, "listing")(name, state, min(count + 1 - len(rows), MAX_ROWS), after)
             rows += [{"part": path, **self._job(job, payloads)} for job in found]
             if len(rows) > count:
                 break
@@ -196,7 +196,7 @@ class Coordination:
         """Return path, name and part of the chosen queues that have failed jobs. None chooses all."""
         parts = await self._jobs_now(part)
         if queue is not None:
-            return [(path, queue, jobs) for path, jobs in parts.items() if jobs.listing(queue, "failed", 1)]
+            return [(path, queue, jobs) for path, jobs in parts.items() if _own(jobs, "listing")(queue, "failed", 1)]
         queues = ((path, each, jobs) for path, jobs in parts.items() for each in jobs.overview(MAX_ROWS))
         return [(path, each.name, jobs) for path, each, jobs in queues if each.failed]
 
@@ -282,6 +282,12 @@ class _NodeTransport:
         return True
 
 
+def _own(part: Any, name: str) -> Any:
+    """Return a method as txraft has it. A subclass may have had this name before; see `txraft.typed.revisions`."""
+    base = next(each for each in type(part).__mro__ if name in vars(each).get("_txraft_added", ()))
+    return getattr(base, name).__get__(part)
+
+
 def _locks(locks: Any, limit: int) -> list[Answer]:
     return [
         {
@@ -300,7 +306,7 @@ def _runs(locks: Any, limit: int) -> list[Answer]:
             **{f"{name}_s": _seconds(getattr(run, name)) for name in ("started", "ended", "succeeded")},
             "is_running": run.ended is None and any(each.owner == run.owner for each in locks.holders(run.name)),
         }
-        for run in locks.last_runs(limit)
+        for run in _own(locks, "last_runs")(limit)
     ]
 
 

@@ -105,7 +105,8 @@ class PartRequests:
         self, path: str, name: str, claim: str, period_ms: int, owner: str = "", after_failure: bool = False
     ) -> Answer:
         """:param after_failure: ask for the turn only if the last run has failed. Say whether that may still happen."""
-        if full_name(path, "finish_once") not in self._transport.methods:
+        # Also if a subclass has overridden `once` as it was in release 0.3, or has used the new name.
+        if not (self._has(path, "once", 3, "owner") and self._has(path, "finish_once", 3, "give_back")):
             return {"is_turn": await self.call(path, "once", name, period_ms / 1000, claim), "is_recorded": False}
         before = await self.call(path, "last_run", name) if after_failure else None
         # The caller's own run has begun if it repeats this request.
@@ -139,6 +140,10 @@ class PartRequests:
         owner, _, name = path.rpartition(".")
         adding = self._transport.methods.get(full_name(owner, "add"))
         return name == "jobs" and adding is not None and {"every", "cron"} <= {each.name for each in adding.parameters}
+
+    def _has(self, path: str, name: str, place: int, parameter: str) -> bool:
+        method = self._transport.methods.get(full_name(path, name))
+        return method is not None and [each.name for each in method.parameters[place : place + 1]] == [parameter]
 
     def _method(self, path: str, name: str) -> MethodInfo:
         if full_name(path, name) not in self._transport.methods:

@@ -3,8 +3,8 @@ Machines that you can use as attributes of yours: `Locks`, `Jobs`, `Schedule` an
 
 `Coordinator` has the first three.
 
-They use only txraft's public names, as a part of yours would. Their state and their commands are a format that later
-releases must read: tests/parts/test_format.py has a frozen log and snapshot.
+Their state and their commands are a format that later releases must read: tests/parts/test_format.py has a frozen log
+and snapshot. `txraft.typed.revisions` says how they may change.
 """
 
 import importlib

@@ -87,7 +87,7 @@ class Fields:
     """
 
     def __init__(self, active: Mapping[str, Schema], own: Mapping[str, Schema]) -> None:
-        self._is_later = any(own[path].version > schema.version for path, schema in active.items())
+        self._is_later = any(own[path].is_ahead_of(schema) for path, schema in active.items())
         self._known: dict[str, set[tuple[str, ...]]] = defaultdict(set)
         for schema in active.values():
             parameters = [each.type for method in schema.methods.values() for each in method.parameters]

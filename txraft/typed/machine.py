@@ -18,6 +18,7 @@ import msgspec
 
 from txraft.typed.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.generics import Arguments, arguments_of, class_of, substitute
+from txraft.typed.revisions import give_way
 from txraft.typed.transactions import Undo
 
 M = TypeVar("M", bound="Machine")
@@ -91,11 +92,13 @@ class Machine:
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
     _txraft_undo: Undo = Undo()  # With a `Database`, all parts share another one. This one records nothing.
+    _txraft_revision: int = 1  # See `txraft.typed.revisions`.
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         for why in lost_timers(cls) if is_txrafts(cls) else ():
             raise TypeError(why)
+        give_way(cls)
         name_parts(cls)
 
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
@@ -116,7 +119,7 @@ class Machine:
             return
         if (
             name not in vars(self)
-            and name not in ("now", "elapsed", "random", "version", "_position")
+            and name not in ("now", "elapsed", "random", "version", "_position", "_txraft_revision")
             and not isinstance(getattr(type(self), name, None), property)
         ):
             raise AttributeError(

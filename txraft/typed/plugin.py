@@ -21,6 +21,7 @@ from txraft.typed.migration import changed_results
 from txraft.typed.parts import layout_of
 from txraft.typed.port import listen
 from txraft.typed.records import classes_in
+from txraft.typed.revisions import among_parts
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.surprises import surprises
 from txraft.typed.versions import methods_of, types_of
@@ -49,7 +50,10 @@ class TypedPlugin(Plugin):
             raise ConfigError(f"{machine.__name__} can't be served: {error}") from error
         self._methods = methods_of(machine)
         # See `IMachineWithParts`.
-        parts = [f",{path}={part.machine.version}" for path, part in sorted(layout_of(machine).parts.items()) if path]
+        classes = {path: part.machine for path, part in layout_of(machine).parts.items()}
+        versions = {path: each.version for path, each in classes.items() if path}
+        versions |= among_parts(each._txraft_revision for each in classes.values())
+        parts = [f",{path}={version}" for path, version in sorted(versions.items())]
         self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 
     def build(self, options: dict[str, str]) -> IStateMachine:

@@ -55,6 +55,7 @@ from txraft.typed.machine import OF_ENTRY, Machine, has_store, lost_timers, make
 from txraft.typed.migration import lineage_of
 from txraft.typed.narrowing import METHODS
 from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
+from txraft.typed.revisions import REVISION, among_parts
 from txraft.typed.stores import (
     MAX_BYTES,
     SQL,
@@ -484,7 +485,8 @@ class TypedStateMachine:
 
     @property
     def parts_in_force(self) -> dict[str, int]:
-        return {path: schema.version for path, schema in self._schemas.items() if path}
+        versions = {path: schema.version for path, schema in self._schemas.items() if path}
+        return versions | among_parts(schema.revision for schema in self._schemas.values())
 
     def methods_in_force(self) -> bytes:
         """Return the methods of the version in force, for `txraft.typed.narrowing`."""
@@ -505,8 +507,8 @@ class TypedStateMachine:
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Put the versions of the machine and its parts in force."""
         entries, before = {"": entry, **entry.parts}, self.versions()
-        # Else another leader has done it already.
-        if {path: each.after for path, each in entries.items() if each.after} == before:
+        revision = self.parts_in_force.get(REVISION)
+        if entry.applies_to(self._schemas):
             kind = self._lineage.running({path: each.schema for path, each in entries.items()})
             if kind != self.running_class:
                 # The cluster begins with an old class, or it has reached this version without a migration.
@@ -526,6 +528,8 @@ class TypedStateMachine:
                 if version != before.get(path):
                     name = full_name(self._name, path).rstrip(".")
                     self._log.info("version {version} of {name} is in force", version=version, name=name)
+            if before and revision != (now := self.parts_in_force.get(REVISION)):
+                self._log.info("revision {revision} of txraft's parts is in force", revision=now)
         return b""
 
     def follow_from(self, in_force: InForce, position: tuple[int, int, int]) -> None:
@@ -567,14 +571,14 @@ class TypedStateMachine:
         self.parts = {path: self._objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
             self.parts[path].version = schema.version
-            if hasattr(self.parts[path], "_txraft_inactive"):
-                inactive = self._own[path].attributes.keys() - schema.attributes
-                vars(self.parts[path])["_txraft_inactive"] = frozenset(inactive)
+            if self._own[path].revision > 1:
+                self.parts[path]._txraft_revision = schema.revision
         self._waking = [self.parts[path] for path in waking_order(self._schemas) if self._schemas[path].wakes]
         self._follow_calls(now)
         self._follow_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
         is_own = self.versions() == {path: schema.version for path, schema in self._own.items()}
+        is_own = is_own and not any(own.is_ahead_of(self._schemas[path]) for path, own in self._own.items())
         self.upgrade = None if is_own else self._make_upgrade(Level.V0_3, True)
 
     def _follow_store(self) -> None:
@@ -745,7 +749,7 @@ class _Restoring:
             self._kind = lineage.running(in_force.schemas)
             if in_force.level >= Level.V0_3:
                 own = lineage.schemas(self._kind)
-                is_upgrade = any(each.version < own[path].version for path, each in in_force.schemas.items())
+                is_upgrade = any(own[path].is_ahead_of(each) for path, each in in_force.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)
             if (files := self._replica.txraft_files) is not None and _has_database(in_force):
                 self._rows = new_store(self._kind).receiver(files.directory)

@@ -464,7 +464,6 @@ def require_log_fit(
         pending = None
         if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
             upgrade = upgrades.decode(data[len(UPGRADE) :])
-            entries = {"": upgrade, **upgrade.parts}
-            if {path: each.after for path, each in entries.items() if each.after} == versions:
-                schemas = {path: each.schema for path, each in entries.items()}
+            if upgrade.applies_to(schemas):
+                schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}
                 running = lineage.running(schemas)

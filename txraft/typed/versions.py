@@ -27,6 +27,7 @@ from txraft.typed.machine import Machine
 from txraft.typed.parts import Part, full_name, layout_of
 from txraft.typed.parts import methods_of as methods_of
 from txraft.typed.records import Classes, classes_in
+from txraft.typed.revisions import REVISION
 from txraft.typed.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.types import Description, describe, reads, show
 
@@ -59,7 +60,8 @@ class Schema(msgspec.Struct, frozen=True):
     :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
         defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
         such as a subclass. These are keys without a value, which all releases keep in their snapshots.
-        A `Database` has its tables and its limit here, see `txraft.typed.stores`.
+        A `Database` has its tables and its limit here, see `txraft.typed.stores`. txraft's other parts have their
+        `revision` here.
     """
 
     version: int
@@ -68,6 +70,15 @@ class Schema(msgspec.Struct, frozen=True):
     wakes: bool
     digest: str = ""
     constants: dict[str, bytes] = {}
+
+    @property
+    def revision(self) -> int:
+        """See `txraft.typed.revisions`."""
+        return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
+
+    def is_ahead_of(self, other: Schema) -> bool:
+        """Return whether the user's version or txraft's revision is higher."""
+        return self.version > other.version or self.revision > other.revision
 
 
 class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -87,6 +98,14 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     state: bytes
     level: int = Level.V0_2.value
     parts: dict[str, Upgrade] = {}
+
+    def applies_to(self, in_force: Mapping[str, Schema]) -> bool:
+        """Return whether this entry has an effect. If it hasn't, another leader's entry has come first."""
+        replacing = {path: each for path, each in {"": self, **self.parts}.items() if each.after}
+        return replacing.keys() == in_force.keys() and all(
+            each.after == in_force[path].version and each.schema.revision >= in_force[path].revision
+            for path, each in replacing.items()
+        )
 
 
 class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -128,6 +147,8 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
     wakes = part.machine.wake is not Machine.wake
     constants = _constants(types_in(part)) | _outlines(part) | constants_of(machine, part)
+    if (revision := part.machine._txraft_revision) > 1:
+        constants[REVISION] = _any.encode(revision)
     return Schema(version, methods, attributes, wakes, "", constants)
 
 
@@ -205,8 +226,10 @@ def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: boo
     if new < old:
         raise WrongVersion(
             f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here"
-            + (". If the part is one of txraft's, upgrade txraft" if owner else "")
         )
+    if own.revision < in_force.revision:
+        raise WrongVersion(f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here")
+    may_differ |= own.revision > in_force.revision
     changes = [*_changes(in_force, own)]
     # A higher version wouldn't help for other tables.
     may_differ |= not all(is_compatible for _, is_compatible in _changes_of_store(in_force.constants, own.constants))
@@ -237,7 +260,7 @@ def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
             can_read = was is None or (now is not None and reads(now, was))
             yield _change(*(each and f"{name}: {show(each)}" for each in (was, now))), can_read
     for name in sorted(old.constants.keys() & new.constants):
-        if old.constants[name] != new.constants[name] and not is_of_store(name):
+        if old.constants[name] != new.constants[name] and not is_of_store(name) and name != REVISION:
             yield _change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
     yield from _changes_of_store(old.constants, new.constants)
     if old.wakes != new.wakes:

@@ -17,7 +17,8 @@ A job that is claimed together with a finish is prefetched: the worker's loop ma
 when it does. So the first lease that ends like this isn't held against the job.
 
 The records are a format: users' methods may have them as parameters, and servers of 0.3 share their snapshots. So what
-version 2 adds is in attributes of its own. They stay empty while version 1 is active.
+revision 2 adds is in attributes of its own. They stay empty while revision 1 is active. See `txraft.typed.revisions`,
+also for the names with two underscores. A subclass may override a public method, so each keeps its callers.
 
 Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
 """
@@ -31,12 +32,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
-from operator import indexOf
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from txraft import Machine, command, helper, query
 from txraft.errors import JobLost, QueueFull
-from txraft.parts import timers
+from txraft.parts import changes, timers
 from txraft.parts.arguments import (
     LEASE,
     MAX_ERROR,
@@ -222,7 +222,8 @@ class Jobs(Machine, Generic[T]):
     :param max_failed: how many failed jobs each queue keeps, 10,000 by default. It drops the oldest.
     """
 
-    version = 2
+    _txraft_revision = 2
+    _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
 
     max_jobs: int | None = None
     max_failed: int = 10_000
@@ -238,15 +239,13 @@ class Jobs(Machine, Generic[T]):
     _finished: int
     _failed: int
 
-    # Since version 2.
-    _prefetched: set[int]  # Running jobs that may not have begun.
-    _singles: set[int]  # Jobs whose lease has once ended while they were prefetched. Only `claim` starts them.
-    _cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
-    _quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
-    _has_roll_calls: bool  # False while there may be queues of version 1 that lack their timer.
-    _skipped_ids: int
-
-    _txraft_inactive = frozenset[str]()  # The engine says here which attributes the active version lacks.
+    # Since revision 2.
+    __prefetched: set[int]  # Running jobs that may not have begun.
+    __singles: set[int]  # Jobs whose lease has once ended while they were prefetched. Only `claim` starts them.
+    __cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
+    __quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
+    __has_roll_calls: bool  # False while there may be queues of revision 1 that lack their timer.
+    __skipped_ids: int
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
         # A subclass may have other defaults.
@@ -307,9 +306,9 @@ class Jobs(Machine, Generic[T]):
             id = self._queues[queue].keys.get(key) if queue in self._queues else None
         elif type(id) is not int:
             raise TypeError(f"id is {shown(id)!r}; use the number that put has returned, or write key=...")
-        if id is None or self._state_of(id) != "waiting":
+        if id is None or self.__state_of(id) != "waiting":
             return False
-        self._withdraw(id)
+        self.__withdraw(id)
         return True
 
     @query
@@ -320,7 +319,7 @@ class Jobs(Machine, Generic[T]):
         :raises QueueFull: they don't.
         """
         require_number("count", count, 0, MAX_JOBS)
-        size = self._count_waiting(queue) + self._queues[queue].running if queue in self._queues else 0
+        size = self.__count_waiting(queue) + self._queues[queue].running if queue in self._queues else 0
         if count and self.max_jobs is not None and size + count > self.max_jobs:
             name = f"the queue {queue!r}" if queue else "the queue"
             raise QueueFull(f"{name} has {size} jobs, and max_jobs is {self.max_jobs}; try later, or add workers")
@@ -386,10 +385,10 @@ class Jobs(Machine, Generic[T]):
         :param worker: a unique name of the caller. If this worker already runs a job, it gets that job again.
         """
         _require_valid_claim(worker, lease, queue)
-        if self._job_id_of(worker) is not None:
+        if self.__job_id_of(worker) is not None:
             self._extend(self._workers[worker], lease)
-        elif self._first_due(queue) is None:
-            self._list_as_idle(worker, queue)
+        elif self.__first_due(queue) is None:
+            self.__list_as_idle(worker, queue)
         else:
             self._start(queue, worker, lease)
         return self.job_of(worker)
@@ -397,7 +396,7 @@ class Jobs(Machine, Generic[T]):
     @query
     def job_of(self, worker: str) -> Claimed[T] | None:
         """Return the job that a worker runs. Ask this if `claim` raises `AnswerNotKept`, as for a large payload."""
-        if (job_id := self._job_id_of(worker)) is None:
+        if (job_id := self.__job_id_of(worker)) is None:
             return None
         job = self._jobs[job_id]
         return Claimed(job_id, self._runs[job_id].token, job.payload, job.attempt)
@@ -410,7 +409,7 @@ class Jobs(Machine, Generic[T]):
             return False
         self._extend(id, lease)
         # A worker renews only a job that has begun.
-        self._discard(self._prefetched, id)
+        self.__discard(self.__prefetched, id)
         return True
 
     @command
@@ -419,8 +418,8 @@ class Jobs(Machine, Generic[T]):
         if not self._is_valid(id, token):
             return False
         if id in self._jobs:
-            self._finish(id)
-        self._end_lease(id)
+            self.__finish(id)
+        self.__end_lease(id)
         return True
 
     def complete(self, id: int, token: int) -> T:
@@ -437,9 +436,9 @@ class Jobs(Machine, Generic[T]):
         """
         if not self._is_valid(id, token) or id not in self._jobs:
             raise JobLost(f"the token {token} doesn't have job {id}: its lease has ended, or the job has")
-        payload = self._finish(id)
-        if not self._has_version_2:
-            self._end_lease(id)
+        payload = self.__finish(id)
+        if self._txraft_revision < 2:
+            self.__end_lease(id)
         # A rollback brings the job back, so the caller must not change the original.
         return copy.deepcopy(payload) if self._txraft_undo.depth else payload
 
@@ -455,13 +454,13 @@ class Jobs(Machine, Generic[T]):
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
-        if not self._has_version_2 or self._job_id_of(worker) is not None:
+        if self._txraft_revision < 2 or self.__job_id_of(worker) is not None:
             return is_finished, self.claim(worker, lease, queue)
-        if self._first_due(queue) in self._singles:
-            self._list_as_idle(worker, queue)
+        if self.__first_due(queue) in self.__singles:
+            self.__list_as_idle(worker, queue)
             return is_finished, None
         if (claimed := self.claim(worker, lease, queue)) is not None:
-            self._add(self._prefetched, claimed.id)
+            self.__add(self.__prefetched, claimed.id)
         return is_finished, claimed
 
     @command
@@ -492,7 +491,7 @@ class Jobs(Machine, Generic[T]):
         if not self._is_valid(id, token):
             return False
         if id not in self._jobs:
-            self._end_lease(id)
+            self.__end_lease(id)
             return False
         job = self._jobs[id]
         doubled = min(job.backoff, MAX_BACKOFF) * 2 ** min(job.attempt - 1, 32)
@@ -510,9 +509,9 @@ class Jobs(Machine, Generic[T]):
         if job_id is not None and error is not None:
             self.fail(job_id, self._runs[job_id].token, error)
         elif job_id is not None:
-            self._give_back(job_id)
+            self.__give_back(job_id)
         if queue in self._queues and worker in self._queues[queue].idle:
-            self._unlist(worker, self._queues[queue])
+            self.__unlist(worker, self._queues[queue])
             self._tidy(queue)
 
     @query
@@ -527,11 +526,11 @@ class Jobs(Machine, Generic[T]):
             # The answer to its claim was lost.
             return 0
         found = self._queues.get(queue)
-        is_roll_call = queue in self._quiet and self.elapsed >= self._quiet[queue] + QUIET
+        is_roll_call = queue in self.__quiet and self.elapsed >= self.__quiet[queue] + QUIET
         if found is None or not (found.waiting or is_roll_call):
             return None
         ahead = found.idle.index(worker) if worker in found.idle else len(found.idle)
-        ready = 1 if is_roll_call else self._count_due(found, ahead + 1)
+        ready = 1 if is_roll_call else self.__count_due(found, ahead + 1)
         return ahead // ready if ready else None
 
     # -- operators
@@ -543,8 +542,8 @@ class Jobs(Machine, Generic[T]):
         return [
             QueueInfo(
                 name,
-                self._count_waiting(name),
-                self._count_due(queue, MAX_READY),
+                self.__count_waiting(name),
+                self.__count_due(queue, MAX_READY),
                 queue.running,
                 len(queue.failed),
                 queue.waiting[0][0] - self.elapsed if queue.waiting else None,
@@ -555,7 +554,7 @@ class Jobs(Machine, Generic[T]):
     @query
     def totals(self) -> Totals:
         """Return the counters of all queues."""
-        return Totals(self._last_id - self._skipped_ids, self._finished, self._failed, len(self._queues))
+        return Totals(self._last_id - self.__skipped_ids, self._finished, self._failed, len(self._queues))
 
     @query
     def listing(
@@ -576,8 +575,8 @@ class Jobs(Machine, Generic[T]):
         require_number("limit", limit, 0, MAX_ROWS)
         if state not in (None, "waiting", "running", "failed"):
             raise ValueError(f"state is {state!r}; use 'waiting', 'running', 'failed' or None")
-        ids = (each for each in self._ids(queue, state) if each > after and each in self._jobs)
-        return [*map(self._info, heapq.nsmallest(limit, ids))]
+        ids = (each for each in self._txraft_ids(queue, state) if each > after and each in self._jobs)
+        return [*map(self.__info, heapq.nsmallest(limit, ids))]
 
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
@@ -598,7 +597,7 @@ class Jobs(Machine, Generic[T]):
 
         Return False if there is no such failed job, or if another job has its key now.
         """
-        return self._state_of(id) == "failed" and self._retry(id, keeps_order=True)
+        return self.__state_of(id) == "failed" and self.__retry(id, keeps_order=True)
 
     @command
     def drop(self, id: int, *, force: bool = False) -> bool:
@@ -607,54 +606,54 @@ class Jobs(Machine, Generic[T]):
 
         :param force: also forget a job that waits or runs. Its worker goes on, but can't finish or complete it.
         """
-        state = self._state_of(id)
+        state = self.__state_of(id)
         if state == "failed":
-            self._drop(id, keeps_order=True)
+            self.__drop(id, keeps_order=True)
         elif state is None or not force:
             return False
         elif state == "waiting":
-            self._withdraw(id)
+            self.__withdraw(id)
         else:
-            self._end_lease(id)
-            self._take_out(id)
-            self._tidy(self._forget(id).queue)
+            self.__end_lease(id)
+            self.__take_out(id)
+            self._tidy(self.__forget(id).queue)
         return True
 
     @command
     def retry_all(self, queue: str = "") -> int:
         """`retry` all failed jobs of a queue. Return how many were put back."""
+        if type(self).retry is not Jobs.retry:
+            return sum(map(self.retry, [*self._failures(queue)]))
         self._txraft_undo.content(failures := self._failures(queue))
-        return sum(self._retry(each, keeps_order=False) for each in [*failures])
+        return sum(self.__retry(each, keeps_order=False) for each in [*failures])
 
     @command
     def drop_all(self, queue: str = "") -> int:
         """Forget all failed jobs of a queue. Return their number."""
-        count = len(self._failures(queue))
-        self._drop_oldest(queue, count)
-        return count
+        return self.__drop_oldest(queue, len(self._failures(queue)))
 
     # -- the engine calls these
 
     def wake_at(self) -> timedelta | None:
-        if not self._has_roll_calls and self._queues and self._has_version_2:
+        if not self.__has_roll_calls and self._queues and self._txraft_revision >= 2:
             return self.elapsed
         return min([each[0][0] for each in (self._ends, self._alarms) if each], default=None)
 
     def wake(self) -> None:
         # One by one, since a hook may end or renew other jobs.
         while self._ends and self._ends[0][0] <= self.elapsed:
-            self._expire(self._ends[0][1])
+            self.__expire(self._ends[0][1])
         for _, name in timers.due(self._alarms, self.elapsed):
             self._tidy(name)
-        if not self._has_roll_calls and self._has_version_2:
-            self._has_roll_calls = True
+        if not self.__has_roll_calls and self._txraft_revision >= 2:
+            self.__has_roll_calls = True
             for name in [*self._queues]:
                 self._tidy(name)
 
     def _raise_counters(self, floor: int) -> None:
         """Skip the ids and tokens that the cluster may have issued before a restore. See `txraft.typed.floor`."""
-        if self._has_version_2:
-            self._skipped_ids += max(0, floor - self._last_id)
+        if self._txraft_revision >= 2:
+            self.__skipped_ids += max(0, floor - self._last_id)
         self._last_id, self._last_token = max(self._last_id, floor), max(self._last_token, floor)
 
     def check(self) -> None:
@@ -666,12 +665,12 @@ class Jobs(Machine, Generic[T]):
             keys = [(self._jobs[each].key, each) for each in running + waiting if self._jobs[each].key is not None]
             assert sorted(keys) == sorted(queue.keys.items()), f"the keys of {name!r} aren't those of its jobs"
             assert queue.running == len(running), f"{name!r} miscounts its running jobs"
-            assert self._count_waiting(name) == len(waiting), f"{name!r} miscounts its cancelled jobs"
+            assert self.__count_waiting(name) == len(waiting), f"{name!r} miscounts its cancelled jobs"
             assert not queue.waiting or queue.waiting[0][1] in self._jobs, f"a cancelled job comes first in {name!r}"
             has_jobs = bool(running or waiting or queue.failed)
             assert has_jobs or queue.idle, f"{name!r} is empty, but is kept"
-            assert has_jobs or queue.alarm is not None or not self._has_roll_calls, f"{name!r} would never end"
-            assert not (has_jobs and name in self._quiet), f"{name!r} has jobs, but counts as quiet"
+            assert has_jobs or queue.alarm is not None or not self.__has_roll_calls, f"{name!r} would never end"
+            assert not (has_jobs and name in self.__quiet), f"{name!r} has jobs, but counts as quiet"
             places += [(job_id, name) for job_id in (*waiting, *queue.failed)]
         assert sorted(places) == sorted((each, job.queue) for each, job in self._jobs.items()), "a job is misplaced"
         assert all(0 <= job.attempt <= job.attempts for job in self._jobs.values()), "a job had too many attempts"
@@ -679,21 +678,16 @@ class Jobs(Machine, Generic[T]):
         assert self._ends == sorted((run.end, each) for each, run in self._runs.items()), "a lease has no timer"
         alarms = [(queue.alarm, name) for name, queue in self._queues.items() if queue.alarm is not None]
         assert self._alarms == sorted(alarms), "a queue has no timer"
-        assert self._prefetched <= {*runs} - self._singles, "a job is wrongly marked as prefetched"
-        assert self._singles <= self._jobs.keys(), "a job has left its mark behind"
-        assert {*self._cancelled, *self._quiet} <= self._queues.keys(), "a queue has left something behind"
+        assert self.__prefetched <= {*runs} - self.__singles, "a job is wrongly marked as prefetched"
+        assert self.__singles <= self._jobs.keys(), "a job has left its mark behind"
+        assert {*self.__cancelled, *self.__quiet} <= self._queues.keys(), "a queue has left something behind"
 
     # -- looking
-
-    @property
-    def _has_version_2(self) -> bool:
-        # The number alone won't do: a subclass may have had a version 2 of its own with txraft 0.3.
-        return self.version >= 2 and "_quiet" not in self._txraft_inactive
 
     def _failures(self, queue: str) -> dict[int, tuple[str, datetime]]:
         return self._queues[queue].failed if queue in self._queues else {}
 
-    def _state_of(self, job_id: int) -> State | None:
+    def __state_of(self, job_id: int) -> State | None:
         if job_id not in self._jobs:
             return None
         if job_id in self._runs:
@@ -703,18 +697,18 @@ class Jobs(Machine, Generic[T]):
     def _is_valid(self, job_id: int, token: int) -> bool:
         return job_id in self._runs and self._runs[job_id].token == token
 
-    def _job_id_of(self, worker: str) -> int | None:
+    def __job_id_of(self, worker: str) -> int | None:
         job_id = self._workers.get(worker)
         return job_id if job_id in self._jobs else None
 
-    def _first_due(self, name: str) -> int | None:
+    def __first_due(self, name: str) -> int | None:
         queue = self._queues.get(name)
         return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
 
-    def _count_waiting(self, name: str) -> int:
-        return len(self._queues[name].waiting) - self._cancelled.get(name, 0)
+    def __count_waiting(self, name: str) -> int:
+        return len(self._queues[name].waiting) - self.__cancelled.get(name, 0)
 
-    def _count_due(self, queue: _Queue, most: int) -> int:
+    def __count_due(self, queue: _Queue, most: int) -> int:
         """Return how many jobs are due, or `most` if there are more. Cost: the result and the cancelled jobs."""
         heap, time, count, places = queue.waiting, self.elapsed, 0, [0]
         while places and count < most:
@@ -724,7 +718,7 @@ class Jobs(Machine, Generic[T]):
                 places += 2 * place + 1, 2 * place + 2
         return count
 
-    def _ids(self, name: str | None, state: State | None) -> Iterable[int]:
+    def _txraft_ids(self, name: str | None, state: State | None) -> Iterable[int]:
         """Return the ids of the jobs with this queue and state, and those of some cancelled jobs. None: any."""
         queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
         by_state: dict[State, Iterable[int]] = {
@@ -734,8 +728,8 @@ class Jobs(Machine, Generic[T]):
         }
         return chain(*by_state.values()) if state is None else by_state[state]
 
-    def _info(self, job_id: int) -> JobInfo:
-        job, state = self._jobs[job_id], self._state_of(job_id)
+    def __info(self, job_id: int) -> JobInfo:
+        job, state = self._jobs[job_id], self.__state_of(job_id)
         assert state is not None
         error, time = self._failures(job.queue).get(job_id, (None, None))
         return JobInfo(
@@ -757,43 +751,43 @@ class Jobs(Machine, Generic[T]):
         undo.heappush(queue.waiting, (job.due, job_id))
         self._tidy(job.queue)
 
-    def _withdraw(self, job_id: int) -> None:
+    def __withdraw(self, job_id: int) -> None:
         """Forget a waiting job."""
-        job, undo = self._forget(job_id), self._txraft_undo
+        job, undo = self.__forget(job_id), self._txraft_undo
         queue = self._queues[job.queue]
         if job.key is not None:
-            self._remove(queue.keys, job.key)
-        cancelled = self._cancelled.get(job.queue, 0) + 1
-        if not self._has_version_2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
+            self.__remove(queue.keys, job.key)
+        cancelled = self.__cancelled.get(job.queue, 0) + 1
+        if self._txraft_revision < 2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
             undo.fields(queue, "waiting")
             queue.waiting = [each for each in queue.waiting if each[1] in self._jobs]
             heapq.heapify(queue.waiting)
             cancelled = 0
-        self._skip_cancelled(job.queue, cancelled)
+        self.__skip_cancelled(job.queue, cancelled)
         self._tidy(job.queue)
 
-    def _skip_cancelled(self, name: str, count: int) -> None:
+    def __skip_cancelled(self, name: str, count: int) -> None:
         """Let a waiting job come first in a heap that has `count` cancelled ones."""
         heap, undo = self._queues[name].waiting, self._txraft_undo
         while count and heap[0][1] not in self._jobs:
             undo.heappop(heap)
             count -= 1
         if count:
-            undo.item(self._cancelled, name)
-            self._cancelled[name] = count
-        elif name in self._cancelled:
-            self._remove(self._cancelled, name)
+            undo.item(self.__cancelled, name)
+            self.__cancelled[name] = count
+        elif name in self.__cancelled:
+            self.__remove(self.__cancelled, name)
 
     def _start(self, name: str, worker: str, lease: timedelta) -> None:
         """Let the first job of a queue run."""
         queue, undo = self._queues[name], self._txraft_undo
         if worker in self._workers:
-            self._end_lease(self._workers[worker])
+            self.__end_lease(self._workers[worker])
         if worker in queue.idle:
-            self._unlist(worker, queue)
+            self.__unlist(worker, queue)
         _, job_id = undo.heappop(queue.waiting)
-        if name in self._cancelled:
-            self._skip_cancelled(name, self._cancelled[name])
+        if name in self.__cancelled:
+            self.__skip_cancelled(name, self.__cancelled[name])
         if undo.depth:
             undo.fields(queue, "running")
             undo.fields(self._jobs[job_id], "attempt")
@@ -804,58 +798,58 @@ class Jobs(Machine, Generic[T]):
         self._last_token += 1
         run = self._runs[job_id] = _Run(worker, self._last_token, self.elapsed + lease)
         self._workers[worker] = job_id
-        self._set_timer(self._ends, job_id, None, run.end)
+        self.__set_timer(self._ends, job_id, None, run.end)
         self._tidy(name)
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]
         # Never shorter: the worker may rely on an earlier answer.
         end = max(run.end, self.elapsed + lease)
-        self._set_timer(self._ends, job_id, run.end, end)
+        self.__set_timer(self._ends, job_id, run.end, end)
         self._txraft_undo.fields(run, "end")
         run.end = end
 
-    def _end_lease(self, job_id: int) -> None:
+    def __end_lease(self, job_id: int) -> None:
         run = self._runs[job_id]
-        self._remove(self._runs, job_id)
-        self._remove(self._workers, run.worker)
-        self._set_timer(self._ends, job_id, run.end, None)
+        self.__remove(self._runs, job_id)
+        self.__remove(self._workers, run.worker)
+        self.__set_timer(self._ends, job_id, run.end, None)
 
-    def _take_out(self, job_id: int) -> None:
+    def __take_out(self, job_id: int) -> None:
         """Take a running job out of its queue. The caller decides what becomes of it, and of its lease."""
         job = self._jobs[job_id]
         queue = self._queues[job.queue]
         self._txraft_undo.fields(queue, "running")
         queue.running -= 1
         if job.key is not None:
-            self._remove(queue.keys, job.key)
-        self._discard(self._prefetched, job_id)
+            self.__remove(queue.keys, job.key)
+        self.__discard(self.__prefetched, job_id)
 
-    def _finish(self, job_id: int) -> T:
+    def __finish(self, job_id: int) -> T:
         """Forget a running job that is done, but not its lease. Return its payload."""
-        self._take_out(job_id)
-        job = self._forget(job_id)
+        self.__take_out(job_id)
+        job = self.__forget(job_id)
         self._tidy(job.queue)
         self._finished += 1
         return job.payload
 
-    def _give_back(self, job_id: int) -> None:
+    def __give_back(self, job_id: int) -> None:
         """End a lease. Its job gets its place back, and the attempt doesn't count."""
-        self._end_lease(job_id)
+        self.__end_lease(job_id)
         if job_id in self._jobs:
-            self._take_out(job_id)
+            self.__take_out(job_id)
             self._txraft_undo.fields(self._jobs[job_id], "attempt")
             self._jobs[job_id].attempt -= 1
             self._enqueue(job_id)
 
-    def _expire(self, job_id: int) -> None:
+    def __expire(self, job_id: int) -> None:
         """End a lease whose time is over."""
         if job_id not in self._jobs:
-            self._end_lease(job_id)
-        elif job_id in self._prefetched:
-            self._give_back(job_id)
+            self.__end_lease(job_id)
+        elif job_id in self.__prefetched:
+            self.__give_back(job_id)
             # The job may have begun after all, and have killed its worker. Next time, that must count.
-            self._add(self._singles, job_id)
+            self.__add(self.__singles, job_id)
         else:
             error = f"the lease ended: the worker {self._runs[job_id].worker} has died, or can't reach the cluster"
             # No back-off: the job has already waited for the lease.
@@ -863,8 +857,8 @@ class Jobs(Machine, Generic[T]):
 
     def _end_attempt(self, job_id: int, error: str, due: timedelta) -> None:
         """Let a running job wait until `due`, or let it fail if this was its last attempt."""
-        self._end_lease(job_id)
-        self._take_out(job_id)
+        self.__end_lease(job_id)
+        self.__take_out(job_id)
         job, undo = self._jobs[job_id], self._txraft_undo
         if job.attempt < job.attempts:
             undo.fields(job, "due")
@@ -872,68 +866,72 @@ class Jobs(Machine, Generic[T]):
             self._enqueue(job_id)
             return
         self._failed += 1
-        self._discard(self._singles, job_id)
+        self.__discard(self.__singles, job_id)
         failures, attempts = self._queues[job.queue].failed, job.attempt
         undo.item(failures, job_id)
         failures[job_id] = error, self.now
-        self._drop_oldest(job.queue, len(failures) - self.max_failed)
+        self.__drop_oldest(job.queue, len(failures) - self.max_failed)
         # Last, since a hook may use this part. It gets a copy: the job may be retried.
         call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
 
-    def _retry(self, job_id: int, keeps_order: bool) -> bool:
+    def __retry(self, job_id: int, keeps_order: bool) -> bool:
         """:param keeps_order: False: the caller has recorded the order of the queue's failed jobs."""
         job = self._jobs[job_id]
         queue = self._queues[job.queue]
         if job.key in queue.keys:
             return False
-        self._remove(queue.failed, job_id, keeps_order)
+        self.__remove(queue.failed, job_id, keeps_order)
         self._txraft_undo.fields(job, "attempt", "due")
         job.attempt, job.due = 0, self.elapsed
         self._enqueue(job_id)
         return True
 
-    def _drop(self, job_id: int, keeps_order: bool) -> None:
+    def __drop(self, job_id: int, keeps_order: bool) -> None:
         """Forget a failed job. See `_retry` for `keeps_order`."""
-        name = self._forget(job_id).queue
-        self._remove(self._queues[name].failed, job_id, keeps_order)
+        name = self.__forget(job_id).queue
+        self.__remove(self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
 
-    def _drop_oldest(self, name: str, count: int) -> None:
+    def __drop_oldest(self, name: str, count: int) -> int:
         failures = self._failures(name)
-        if count > 1:
-            self._txraft_undo.content(failures)
-        for oldest in [*islice(failures, max(0, count))]:
-            self._drop(oldest, keeps_order=count == 1)
+        oldest = [*islice(failures, max(0, count))]
+        if count <= 1 or type(self).drop is not Jobs.drop:
+            return sum(map(self.drop, oldest))
+        # To undo them one by one would take the square of the time.
+        self._txraft_undo.content(failures)
+        for each in oldest:
+            self.__drop(each, keeps_order=False)
+        return count
 
-    def _forget(self, job_id: int) -> _Job[T]:
+    def __forget(self, job_id: int) -> _Job[T]:
         job = self._jobs[job_id]
-        self._remove(self._jobs, job_id)
-        self._discard(self._singles, job_id)
+        self.__remove(self._jobs, job_id)
+        self.__discard(self.__singles, job_id)
         return job
 
     # -- queues and idle workers
 
     def _queue(self, name: str) -> _Queue:
         if name not in self._queues:
-            if not self._queues and self._has_version_2:
-                self._has_roll_calls = True
+            if not self._queues and self._txraft_revision >= 2:
+                self.__has_roll_calls = True
             self._txraft_undo.item(self._queues, name)
             self._queues[name] = _Queue([], None, 0, {}, {}, [])
         return self._queues[name]
 
-    def _list_as_idle(self, worker: str, name: str) -> None:
+    def __list_as_idle(self, worker: str, name: str) -> None:
         if worker in self._workers:
-            self._end_lease(self._workers[worker])
+            self.__end_lease(self._workers[worker])
         queue = self._queue(name)
         if worker in queue.idle:
-            self._unlist(worker, queue)
+            self.__unlist(worker, queue)
         self._txraft_undo.fields(queue, "idle")
         queue.idle = [worker, *queue.idle[: MAX_IDLE - 1]]
-        if name in self._quiet:
-            self._remove(self._quiet, name)
+        if name in self.__quiet:
+            self.__remove(self.__quiet, name)
         self._tidy(name)
 
-    def _unlist(self, worker: str, queue: _Queue) -> None:
+    def __unlist(self, worker: str, queue: _Queue) -> None:
         self._txraft_undo.content(queue.idle)
         queue.idle.remove(worker)
 
@@ -942,66 +940,64 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues[name]
         alarm = queue.waiting[0][0] if queue.waiting and queue.waiting[0][0] > self.elapsed else None
         is_kept = bool(queue.waiting or queue.running or queue.failed)
-        if not is_kept and queue.idle and self._has_version_2:
-            alarm = self._roll_call(name)
+        if not is_kept and queue.idle and self._txraft_revision >= 2:
+            alarm = self.__roll_call(name)
             is_kept = alarm is not None
         else:
             is_kept = is_kept or bool(queue.idle)
-            if name in self._quiet:
-                self._remove(self._quiet, name)
+            if name in self.__quiet:
+                self.__remove(self.__quiet, name)
         if alarm != queue.alarm:
-            self._set_timer(self._alarms, name, queue.alarm, alarm)
+            self.__set_timer(self._alarms, name, queue.alarm, alarm)
             self._txraft_undo.fields(queue, "alarm")
             queue.alarm = alarm
         if not is_kept:
-            self._remove(self._queues, name, keeps_order=True)
+            self.__remove(self._queues, name, keeps_order=True)
 
-    def _roll_call(self, name: str) -> timedelta | None:
+    def __roll_call(self, name: str) -> timedelta | None:
         """Return when the roll call of a queue without jobs begins or ends. None: it is over, and nobody has come."""
-        self._txraft_undo.item(self._quiet, name)
-        begin = self._quiet.setdefault(name, self.elapsed) + QUIET
+        self._txraft_undo.item(self.__quiet, name)
+        begin = self.__quiet.setdefault(name, self.elapsed) + QUIET
         if self.elapsed < begin + ROLL_CALL:
             return begin if self.elapsed < begin else begin + ROLL_CALL
-        self._remove(self._quiet, name)
+        self.__remove(self.__quiet, name)
         return None
 
     # -- changes that a rollback can undo
 
-    def _set_timer(
+    def __set_timer(
         self, among: list[tuple[timedelta, Any]], owner: object, old: timedelta | None, new: timedelta | None
     ) -> None:
         """Move a timer. None: there was none, or there shall be none."""
         if old is not None:
-            self._txraft_undo.call(timers.add, among, (old, owner))
-            timers.remove(among, (old, owner))
+            changes.remove_timer(self, among, (old, owner))
         if new is not None:
-            self._txraft_undo.call(timers.remove, among, (new, owner))
-            timers.add(among, (new, owner))
+            changes.add_timer(self, among, (new, owner))
 
-    def _add(self, marked: set[int], job_id: int) -> None:
+    def __add(self, marked: set[int], job_id: int) -> None:
         """Add a job that isn't in the set."""
         self._txraft_undo.call(marked.remove, job_id)
         marked.add(job_id)
 
-    def _discard(self, marked: set[int], job_id: int) -> None:
+    def __discard(self, marked: set[int], job_id: int) -> None:
         if job_id in marked:
             self._txraft_undo.call(marked.add, job_id)
             marked.remove(job_id)
 
-    def _remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
+    def __remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
         """
         Remove an item of a dict.
 
         :param keeps_order: whether a rollback must put it back in its place, which takes time in proportion to the
             dict. None: only while that is quick, since nothing reads the order. All servers do the same.
         """
-        undo = self._txraft_undo
-        if undo.depth:
-            if len(mapping) <= SMALL_INDEX if keeps_order is None else keeps_order:
-                undo.call(_insert, mapping, indexOf(mapping, key), key, mapping[key])
-            else:
-                undo.item(mapping, key)
-        del mapping[key]
+        if not self._txraft_undo.depth:
+            del mapping[key]
+        elif len(mapping) <= SMALL_INDEX if keeps_order is None else keeps_order:
+            changes.pop(self, mapping, key)
+        else:
+            self._txraft_undo.item(mapping, key)
+            del mapping[key]
 
 
 def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
@@ -1035,11 +1031,3 @@ def _require_valid_claim(worker: str, lease: timedelta, queue: str) -> None:
     require_text("worker", worker)
     require_lease(lease)
     require_text("queue", queue, may_be_empty=True)
-
-
-def _insert(mapping: dict[Any, Any], place: int, key: object, value: object) -> None:
-    """Add an item to a dict, after `place` others."""
-    later = [*islice(mapping, place, None)]
-    mapping[key] = value
-    for each in later:
-        mapping[each] = mapping.pop(each)

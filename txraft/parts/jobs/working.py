@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import inspect
+import math
 import os
 import secrets
 import sys
@@ -12,18 +14,16 @@ import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, Self, TypeVar
 
 from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR
+from txraft.parts.jobs.state import Claimed, Jobs
 from txraft.parts.jobs.stopping import Cause, Orders
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
-
-if TYPE_CHECKING:
-    from txraft.parts.jobs.state import Claimed, Jobs
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -36,7 +36,7 @@ PREFETCHED_S = 0.5
 CLOSED_S = 0.25
 """How often a blocking loop that waits for a job looks whether its client was closed."""
 OLD_VERSION_S = 1.0
-"""How long a worker uses the commands of version 1 before it tries those of version 2 again."""
+"""How long a worker uses the commands of revision 1 before it tries those of revision 2 again."""
 MAX_TIMEOUTS = 3
 """If the cluster answers so many claims, but the payload never arrives in time, the attempt fails."""
 OTHER_CLASS_S = 1.0
@@ -181,7 +181,8 @@ class _Loop(Generic[T]):
         self._may_have_job = False  # Whether the servers may have a job under this name.
         self._is_idle = False  # Whether the servers list this worker as idle.
         self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
-        self._old_until = 0.0  # Up to this time, version 1 of `Jobs` counts as active.
+        # Up to this time, revision 1 of `Jobs` counts as active.
+        self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
         self._timeouts = 0  # How often in a row a claim has worked, and its payload hasn't arrived.
         self._goodbyes: list[tuple[Any, ...]] = []  # Commands and their arguments that the servers must still get.
         self._interrupt: Callable[[], object] | None = None
@@ -321,7 +322,7 @@ class _Loop(Generic[T]):
             except UpgradePending:
                 self._old_until = clock() + OLD_VERSION_S
         if not with_payload:
-            # Version 1 has no rollback, so the first claim has counted.
+            # Revision 1 has no rollback, so the first claim has counted.
             return True, 0, None
         if done is None:
             return True, 0, await self.remote.call(jobs.claim, *arguments)
@@ -557,6 +558,12 @@ def _interruptible(remote: Remote, work: Coroutine[Any, Any, R]) -> tuple[Awaita
 
     deferred = Deferred.fromCoroutine(work)
     return deferred, deferred.cancel
+
+
+def _has_claim_next(jobs: Any) -> bool:
+    """Return False if a subclass has used this name for something else."""
+    method = getattr(getattr(jobs, "claim_next", None), "method", None)
+    return method is not None and "with_payload" in inspect.signature(method).parameters
 
 
 def _new_name() -> str:

@@ -84,7 +84,7 @@ class Run:
     succeeded: datetime | None
 
 
-# Servers of release 0.3 read these three classes in snapshots. So what version 2 adds has attributes of its own.
+# Servers of release 0.3 read these three classes in snapshots. So what revision 2 adds has attributes of its own.
 
 
 @dataclass(slots=True)
@@ -121,15 +121,16 @@ class Locks(Machine):
     A lock exists only while it is held. Every command may be repeated after `OutcomeUnknown`.
     """
 
-    version = 2
+    _txraft_revision = 2
+    _txraft_added = "finish_once", "last_run", "last_runs"
 
     _locks: dict[str, _Lock]
     _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
     _last_token: int
     _turns: dict[str, _Turn]
-    # From version 2 on:
-    _since: dict[int, datetime]  # When each holder got its lock, by token.
-    _runs: dict[str, tuple[str, Run]]  # The claim and the last run of each name, in the order of their starts.
+    # From revision 2 on:
+    __since: dict[int, datetime]  # When each holder got its lock, by token.
+    __runs: dict[str, tuple[str, Run]]  # The claim and the last run of each name, in the order of their starts.
 
     @helper
     def hold(
@@ -248,7 +249,7 @@ class Locks(Machine):
             # The last caller may have had a longer period.
             due = max(due, min(last.due, last.time + period + period // 10))
             # A repeated request must not take the turn that its caller has given back.
-            if claim == (last.claim or self._runs.get(name, ("",))[0]):
+            if claim == (last.claim or self.__runs.get(name, ("",))[0]):
                 return True
         if last is None or self.now >= due - period // 10:
             changes.put(self, self._turns, name, _Turn(claim, self.now, due + period))
@@ -257,8 +258,8 @@ class Locks(Machine):
             changes.assign(self, last, "claim", claim)
         else:
             return False
-        if self.version >= 2:
-            self._begin_run(name, period, claim, owner)
+        if self._txraft_revision >= 2:
+            self.__begin_run(name, period, claim, owner)
         return True
 
     @command
@@ -270,13 +271,13 @@ class Locks(Machine):
         :param give_back: let the next caller of this period run the task, as after a failure.
         """
         require_number("status", status, -(2**31), 2**31 - 1)
-        if name not in self._runs or self._runs[name][0] != claim:
+        if name not in self.__runs or self.__runs[name][0] != claim:
             return False
-        run = self._runs[name][1]
+        run = self.__runs[name][1]
         if run.ended is None:
             succeeded = self.now if status == 0 else run.succeeded
             run = replace(run, ended=self.now, status=status, succeeded=succeeded)
-            changes.put(self, self._runs, name, (claim, run))
+            changes.put(self, self.__runs, name, (claim, run))
             if give_back and name in self._turns:
                 changes.assign(self, self._turns[name], "claim", "")
         return True
@@ -284,13 +285,13 @@ class Locks(Machine):
     @query
     def last_run(self, name: str) -> Run | None:
         """Return the last run of a name of `once`, or None. The 1,000 names that have run last are kept."""
-        return self._runs[name][1] if name in self._runs else None
+        return self.__runs[name][1] if name in self.__runs else None
 
     @query
     def last_runs(self, limit: int = 100) -> list[Run]:
         """Return the last run of up to `limit` names of `once`, the newest first."""
         require_number("limit", limit, 0, MAX_ROWS)
-        return [run for _, run in islice(reversed(self._runs.values()), limit)]
+        return [run for _, run in islice(reversed(self.__runs.values()), limit)]
 
     @query
     def require(self, name: str, token: int) -> None:
@@ -316,7 +317,7 @@ class Locks(Machine):
     @query
     def holders(self, name: str) -> list[Holder]:
         """Return the holders of a lock, the oldest first."""
-        return [Holder(held.owner, held.token, self._since.get(held.token)) for held in self._holders(name).values()]
+        return [Holder(held.owner, held.token, self.__since.get(held.token)) for held in self._holders(name).values()]
 
     @query
     def size(self) -> int:
@@ -353,7 +354,7 @@ class Locks(Machine):
         assert self._ends == sorted(ends), "the timers aren't those of the leases"
         assert len(set(tokens)) == len(tokens), "two holders have the same token"
         assert all(0 < token <= self._last_token for token in tokens), "a token wasn't issued"
-        assert self._since.keys() <= {*tokens}, "a holder has left its time behind"
+        assert self.__since.keys() <= {*tokens}, "a holder has left its time behind"
 
     def _raise_counters(self, floor: int) -> None:
         """
@@ -367,8 +368,8 @@ class Locks(Machine):
         self._last_token = floor
         for held in (held for lock in self._locks.values() for held in lock.holders.values()):
             self._last_token += 1
-            if held.token in self._since:
-                self._since[self._last_token] = self._since.pop(held.token)
+            if held.token in self.__since:
+                self.__since[self._last_token] = self.__since.pop(held.token)
             held.token = self._last_token
 
     def _forget_turns(self) -> None:
@@ -377,11 +378,11 @@ class Locks(Machine):
             if (turn := changes.pop(self, self._turns, name)).due > self.now:
                 changes.put(self, self._turns, name, turn)
 
-    def _begin_run(self, name: str, period: timedelta, claim: str, owner: str) -> None:
-        succeeded = changes.pop(self, self._runs, name)[1].succeeded if name in self._runs else None
-        changes.put(self, self._runs, name, (claim, Run(name, owner, period, self.now, None, None, succeeded)))
-        if len(self._runs) > MAX_RUNS:
-            changes.pop(self, self._runs, next(iter(self._runs)))
+    def __begin_run(self, name: str, period: timedelta, claim: str, owner: str) -> None:
+        succeeded = changes.pop(self, self.__runs, name)[1].succeeded if name in self.__runs else None
+        changes.put(self, self.__runs, name, (claim, Run(name, owner, period, self.now, None, None, succeeded)))
+        if len(self.__runs) > MAX_RUNS:
+            changes.pop(self, self.__runs, next(iter(self.__runs)))
 
     def _holders(self, name: str) -> dict[str, _Lease]:
         return self._locks[name].holders if name in self._locks else {}
@@ -396,7 +397,7 @@ class Locks(Machine):
         lock = self._locks[name]
         lease = changes.pop(self, lock.holders if claim in lock.holders else lock.waiters, claim)
         changes.remove_timer(self, self._ends, (lease.end, name, claim))
-        changes.discard(self, self._since, lease.token)
+        changes.discard(self, self.__since, lease.token)
 
     def _pass_on(self, name: str) -> None:
         """Give a lock to its first waiters while it has space. Forget it if it stays free."""
@@ -407,8 +408,8 @@ class Locks(Machine):
             changes.put(self, lock.holders, claim, lease)
             self._last_token += 1
             changes.assign(self, lease, "token", self._last_token)
-            if self.version >= 2:
-                changes.put(self, self._since, lease.token, self.now)
+            if self._txraft_revision >= 2:
+                changes.put(self, self.__since, lease.token, self.now)
         if not lock.holders:
             changes.pop(self, self._locks, name)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from txraft import Machine, before_sending, command, helper, on_leader, query
 from txraft.errors import QueueFull, UpgradePending
@@ -77,7 +77,7 @@ class ScheduleInfo:
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """The arguments of `Schedule.add` in version 1. Servers of release 0.3 read this class in snapshots."""
+    """The arguments of `Schedule.add` in revision 1. Servers of release 0.3 read this class in snapshots."""
 
     every: timedelta | None
     cron: str | None
@@ -128,7 +128,7 @@ class Schedule(Machine):
     :ivar jobs: the queues of these jobs. Each holds 10,000 at most, and further slots get no job.
     """
 
-    version = 2
+    _txraft_revision = 2
 
     jobs: Jobs[Slot] = Jobs(max_jobs=10_000)
 
@@ -136,8 +136,8 @@ class Schedule(Machine):
     _dues: list[tuple[datetime, str]]  # Timers: due time and name of each planned schedule.
     _unplanned: dict[str, int]  # A plan must have this ticket, so that a late or repeated one does nothing.
     _last_ticket: int
-    # From version 2 on:
-    _skipped: dict[str, int]  # How many slots each schedule with `overlap=False` has skipped.
+    # From revision 2 on:
+    __skipped: dict[str, int]  # How many slots each schedule with `overlap=False` has skipped.
 
     @command
     @before_sending(_require_known)
@@ -171,19 +171,19 @@ class Schedule(Machine):
         :raises ValueError: an argument is wrong. Only a client checks `cron` and `zone`. If your command passes wrong
             ones, `overview` shows the problem.
         """
-        if self.version >= 2 and isinstance(zone, str) and zone.upper() == "UTC":
+        if self._txraft_revision >= 2 and isinstance(zone, str) and zone.upper() == "UTC":
             zone = "UTC"
         rule = _Rule(every, cron, zone, missed, queue, grace, attempts, backoff)
         _require_valid(name, rule, overlap)
-        if not overlap and self.version < 2:
-            raise UpgradePending("overlap=False needs version 2 of Schedule; upgrade txraft on all servers")
-        if name in self._entries and (self._entries[name].rule, name not in self._skipped) == (rule, overlap):
+        if not overlap and self._txraft_revision < 2:
+            raise UpgradePending("overlap=False needs txraft 0.4; upgrade txraft on all servers")
+        if name in self._entries and (self._entries[name].rule, name not in self.__skipped) == (rule, overlap):
             return
         if not self.remove(name) and len(self._entries) >= MAX_SCHEDULES:
             raise ValueError(f"there are {MAX_SCHEDULES} schedules already; remove one, or use delayed jobs")
         changes.put(self, self._entries, name, _Entry(rule, self.now, None, "", 0))
         if not overlap:
-            changes.put(self, self._skipped, name, 0)
+            changes.put(self, self.__skipped, name, 0)
         self._advance(name)
 
     @command
@@ -193,7 +193,7 @@ class Schedule(Machine):
             return False
         self._set_due(name, None)
         changes.discard(self, self._unplanned, name)
-        changes.discard(self, self._skipped, name)
+        changes.discard(self, self.__skipped, name)
         changes.pop(self, self._entries, name)
         return True
 
@@ -201,7 +201,7 @@ class Schedule(Machine):
     def overview(self, limit: int = 100) -> list[ScheduleInfo]:
         """Return up to `limit` schedules, the oldest first."""
         require_number("limit", limit, 0, MAX_ROWS)
-        return [_info(name, entry, self._skipped.get(name)) for name, entry in islice(self._entries.items(), limit)]
+        return [_info(name, entry, self.__skipped.get(name)) for name, entry in islice(self._entries.items(), limit)]
 
     @helper
     def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[Slot]:
@@ -249,7 +249,7 @@ class Schedule(Machine):
         assert self._dues == sorted(dues), "the timers aren't those of the schedules"
         assert {*self._unplanned} == {*self._entries} - {name for _, name in dues}, "a schedule has no next slot"
         assert all(self._entries[name].after < due for due, name in dues), "a slot would get a second job"
-        assert self._skipped.keys() <= self._entries.keys(), "a removed schedule has left its count behind"
+        assert self.__skipped.keys() <= self._entries.keys(), "a removed schedule has left its count behind"
 
     def _advance(self, name: str) -> None:
         """Put the jobs of an interval up to now, and set its timer. Leave a cron expression to the leader."""
@@ -274,16 +274,16 @@ class Schedule(Machine):
         if rule.missed != "all" and self.now - slots[0] > rule.grace:
             slots = slots[-1:] if rule.missed == "last" or self.now - slots[-1] <= rule.grace else []
         # A queue has one waiting or running job for each key.
-        key = name if name in self._skipped else None
+        keyed: dict[str, Any] = {"key": name} if name in self.__skipped else {}
         for time in slots:
             before = self.jobs.totals().put
             try:
-                self.jobs.put(Slot(name, time), queue=rule.queue, key=key, attempts=rule.attempts, backoff=rule.backoff)
+                self.jobs.put(Slot(name, time), queue=rule.queue, attempts=rule.attempts, backoff=rule.backoff, **keyed)
             except QueueFull:
                 changes.assign(self, entry, "dropped", entry.dropped + 1)
                 continue
-            if self.jobs.totals().put == before:
-                changes.put(self, self._skipped, name, self._skipped[name] + 1)
+            if keyed and self.jobs.totals().put == before:
+                changes.put(self, self.__skipped, name, self.__skipped[name] + 1)
 
     def _set_due(self, name: str, due: datetime | None) -> None:
         entry = self._entries[name]

@@ -121,7 +121,7 @@ class InMemory(Generic[M]):
                     f"{jobs!r} is no Jobs of {self._kind.__name__}; pass an attribute of the class, such as "
                     "Shop.mails, or Shop.reports.jobs for a Schedule"
                 )
-            waiting = sorted({*part._ids(queue, "waiting")} & part._jobs.keys())
+            waiting = sorted({*part._txraft_ids(queue, "waiting")} & part._jobs.keys())
             return [copy.deepcopy(part._jobs[each].payload) for each in waiting]
 
     def _require_same(self, *arguments: Any) -> None:

@@ -1,0 +1,47 @@
+"""
+How txraft changes its own parts without touching the classes that users derive from them.
+
+`version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. That becomes active like a
+version, and has the active value in a part's methods. All parts share one count: a part that changes takes the next
+number. So the highest revision in a machine stands for all of them.
+
+A subclass may already have a name that a later revision adds. Such names begin with two underscores if they are
+private. The public ones are in `_txraft_added`, and give way.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable
+
+REVISION = "txraft-parts"
+"""The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
+
+
+def among_parts(revisions: Iterable[int]) -> dict[str, int]:
+    """Return what a list of the parts' versions says about their revisions. Release 0.3 has 1, and says nothing."""
+    highest = max(revisions, default=1)
+    return {REVISION: highest} if highest > 1 else {}
+
+
+class _Absent:
+    """Hides a method of a base class from an attribute that has no value in its class."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: object = None) -> object:
+        raise AttributeError(self._name)
+
+
+def give_way(machine: type) -> None:
+    """Let a user's class mean by each name what it meant before txraft's part had a method of that name."""
+    added = {name: each for each in machine.__mro__ for name in vars(each).get("_txraft_added", ())}
+    for name, part in added.items():
+        if inspect.getattr_static(machine, name) is not vars(part)[name]:
+            continue
+        others = [each for each in machine.__mro__ if each is not part]
+        if values := [vars(each)[name] for each in others if name in vars(each)]:
+            setattr(machine, name, values[0])
+        elif any(name in inspect.get_annotations(each) for each in others):
+            setattr(machine, name, _Absent(name))
