@@ -84,6 +84,28 @@ def test_the_last_run_says_when_where_and_how_it_ended():
     assert not locks.once("backup", day, "d")
 
 
+def test_a_run_that_outlasts_its_period_counts_as_a_success_but_not_as_the_last_run():
+    locks = Locks()
+    assert all(at(locks, hour).once("backup", HOUR, claim, claim) for hour, claim in enumerate("abc"))
+    # As with --no-wait: the first run still has the lock.
+    assert locks.finish_once("backup", "c", 123)
+    assert not locks.finish_once("backup", "b", 1, give_back=True)
+    assert not locks.finish_once("backup", "has never run", 0)
+    assert (locks.last_run("backup").succeeded, locks.once("backup", HOUR, "d")) == (None, False)
+    # The second request is a repetition.
+    assert not any(at(locks, hour).finish_once("backup", "a", 0) for hour in (2.5, 2.75))
+    start = MIDNIGHT + 2 * HOUR
+    assert locks.last_run("backup") == Run("backup", "c", HOUR, start, start, 123, start + HOUR / 2)
+
+
+def test_only_the_latest_runs_without_an_end_are_remembered():
+    locks = Locks()
+    assert all(at(locks, hour).once("backup", HOUR, str(hour)) for hour in range(12))
+    for claim, succeeded in (("0", None), ("1", locks.now)):
+        locks.finish_once("backup", claim, 0)
+        assert locks.last_run("backup").succeeded == succeeded
+
+
 def test_a_period_that_is_given_back_goes_to_one_other_caller_and_keeps_its_end():
     locks, day = Locks(), 24 * HOUR
     assert at(locks, 2).once("backup", day, "a")

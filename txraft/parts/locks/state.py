@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 MAX_COUNT = 1000
 MAX_RUNS = 1000
 """For how many names of `Locks.once` the last run is kept."""
+MAX_UNFINISHED = 10
+"""How many earlier runs of a name may still report their success. A run can outlast its period."""
 PLACE = timedelta(seconds=10)
 """How long a place in the line lasts at most without renewal. So dead waiters are gone soon, whatever their leases."""
 
@@ -130,7 +132,8 @@ class Locks(Machine):
     _turns: dict[str, _Turn]
     # From revision 2 on:
     __since: dict[int, datetime]  # When each holder got its lock, by token.
-    __runs: dict[str, tuple[str, Run]]  # The claim and the last run of each name, in the order of their starts.
+    # By name, in the order of the starts: the last run's claim, that run, and the claims of unfinished earlier ones.
+    __runs: dict[str, tuple[str, Run, tuple[str, ...]]]
 
     @helper
     def hold(
@@ -265,22 +268,28 @@ class Locks(Machine):
     @command
     def finish_once(self, name: str, claim: str, status: int, give_back: bool = False) -> bool:
         """
-        Record how a run of `once` has ended. Return False, and change nothing, if it is no longer the last run.
+        Record how a run of `once` has ended. Return False if it is no longer the last run.
+
+        Of such a run, only a success is recorded, in `Run.succeeded`.
 
         :param status: the exit status; 0 means success.
         :param give_back: let the next caller of this period run the task, as after a failure.
         """
         require_number("status", status, -(2**31), 2**31 - 1)
-        if name not in self.__runs or self.__runs[name][0] != claim:
+        if name not in self.__runs:
             return False
-        run = self.__runs[name][1]
-        if run.ended is None:
-            succeeded = self.now if status == 0 else run.succeeded
-            run = replace(run, ended=self.now, status=status, succeeded=succeeded)
-            changes.put(self, self.__runs, name, (claim, run))
+        last_claim, run, unfinished = self.__runs[name]
+        if claim == last_claim and run.ended is None:
+            run = replace(run, ended=self.now, status=status)
             if give_back and name in self._turns:
                 changes.assign(self, self._turns[name], "claim", "")
-        return True
+        elif claim in unfinished:
+            unfinished = tuple(each for each in unfinished if each != claim)
+        else:
+            return claim == last_claim
+        run = replace(run, succeeded=self.now) if status == 0 else run
+        changes.put(self, self.__runs, name, (last_claim, run, unfinished))
+        return claim == last_claim
 
     @query
     def last_run(self, name: str) -> Run | None:
@@ -291,7 +300,7 @@ class Locks(Machine):
     def last_runs(self, limit: int = 100) -> list[Run]:
         """Return the last run of up to `limit` names of `once`, the newest first."""
         require_number("limit", limit, 0, MAX_ROWS)
-        return [run for _, run in islice(reversed(self.__runs.values()), limit)]
+        return [run for _, run, _ in islice(reversed(self.__runs.values()), limit)]
 
     @query
     def require(self, name: str, token: int) -> None:
@@ -379,8 +388,14 @@ class Locks(Machine):
                 changes.put(self, self._turns, name, turn)
 
     def __begin_run(self, name: str, period: timedelta, claim: str, owner: str) -> None:
-        succeeded = changes.pop(self, self.__runs, name)[1].succeeded if name in self.__runs else None
-        changes.put(self, self.__runs, name, (claim, Run(name, owner, period, self.now, None, None, succeeded)))
+        run = Run(name, owner, period, self.now, None, None, None)
+        unfinished: tuple[str, ...] = ()
+        if name in self.__runs:
+            last_claim, last, unfinished = changes.pop(self, self.__runs, name)
+            run = replace(run, succeeded=last.succeeded)
+            if last.ended is None:
+                unfinished = (*unfinished, last_claim)[-MAX_UNFINISHED:]
+        changes.put(self, self.__runs, name, (claim, run, unfinished))
         if len(self.__runs) > MAX_RUNS:
             changes.pop(self, self.__runs, next(iter(self.__runs)))
 
