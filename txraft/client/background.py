@@ -109,10 +109,6 @@ class Background:
         self._running = original("_thread", "allocate_lock")()
         self._bell: _Bell | None = None
 
-    def seconds(self) -> float:
-        """Return the time of the timers. Only differences mean something."""
-        return monotonic()
-
     def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
         """Call a function in the thread. :raises RuntimeError: the thread can't be started."""
         return self._add(seconds, function, is_own=False)
