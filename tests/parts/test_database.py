@@ -42,7 +42,7 @@ class Open(Machine):
     db: Database = Database(
         """
         CREATE TABLE t (id INTEGER PRIMARY KEY, v UNIQUE, made DEFAULT CURRENT_TIMESTAMP);
-        CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT);
+        CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT, v UNIQUE);
         CREATE TABLE child (id REFERENCES t DEFERRABLE INITIALLY DEFERRED);
         CREATE TABLE days (day TEXT COLLATE NOCASE PRIMARY KEY DESC) WITHOUT ROWID;
         CREATE INDEX by_date ON days (date(day));
@@ -241,7 +241,7 @@ def test_a_statement_that_could_undo_a_command_or_differ_is_refused(log, sql, wh
         (f"INSERT INTO t (id) VALUES ({LAST})", "too large"),
         (f"UPDATE OR IGNORE t SET id = {LAST}", "too large"),
         (f"INSERT INTO child (rowid) VALUES ({LAST - 1}), (NULL)", "too large"),
-        (f"INSERT INTO counted VALUES ({LAST}), (NULL)", "too large"),
+        (f"INSERT INTO counted (id) VALUES ({LAST}), (NULL)", "too large"),
         ("INSERT INTO t (v) VALUES ('odd')", "no; never"),
         ("INSERT INTO t (id) VALUES ('text')", "datatype mismatch"),
         ("INSERT INTO child VALUES (9)", "FOREIGN KEY"),
@@ -257,6 +257,16 @@ def test_a_statement_that_fails_undoes_only_its_own_command(log, sql, why):
     with pytest.raises(DatabaseError, match=why):
         write(log, "INSERT INTO t (v) VALUES ('second')", sql)
     write(log, "INSERT INTO t (v) VALUES ('third')")
+    assert values(log) == ["first", "third"]
+    assert digest(restored(log.replica)) == digest(log.replayed(Open))
+
+
+@pytest.mark.parametrize("ignored", [f"({LAST}, 'taken')", f"({LAST - 1}, 'taken'), (NULL, 'taken')"])
+def test_an_ignored_row_that_uses_up_autoincrement_stops_no_server(log, ignored):
+    write(log, "INSERT INTO counted (v) VALUES ('taken')", f"INSERT OR IGNORE INTO counted VALUES {ignored}")
+    with pytest.raises(ConstraintError, match="AUTOINCREMENT has no id left"):
+        write(log, "INSERT INTO t (v) VALUES ('second')", "INSERT INTO counted DEFAULT VALUES")
+    write(log, "INSERT INTO counted DEFAULT VALUES", "INSERT INTO t (v) VALUES ('third')", catch=True)
     assert values(log) == ["first", "third"]
     assert digest(restored(log.replica)) == digest(log.replayed(Open))
 

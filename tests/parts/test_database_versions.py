@@ -185,6 +185,18 @@ def test_a_migration_that_fails_leaves_the_old_rows(step, why):
     assert log.ask(Hotel.rows, "guests") == [[1, "ann"], [2, "cleo"]]
 
 
+def test_a_migration_that_uses_up_autoincrement_fails_even_if_it_catches_that():
+    def use_up(self, old):
+        self.db.execute("CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT)")
+        self.db.execute(f"INSERT INTO counted VALUES ({2**63 - 1})")
+        with pytest.raises(DatabaseError, match="AUTOINCREMENT has no id left"):
+            self.db.execute("INSERT INTO counted VALUES (NULL)")
+
+    log = booked(hotel(steps=[use_up]))
+    assert "has undone all statements" in log.migrate()
+    assert log.ask(Hotel.rows, "guests") == [[1, "ann"]]
+
+
 def test_a_migration_moves_a_dict_into_a_table():
     class Old(Machine):
         guests: dict[int, str] = {1: "ann"}

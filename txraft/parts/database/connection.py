@@ -245,6 +245,11 @@ class Connection:
             return self._files.main.trouble
         if isinstance(error, apsw.ConstraintError):
             return ConstraintError(str(error))
+        if isinstance(error, apsw.FullError):
+            # A full disk comes as `DatabaseFailed`. Even a row that OR IGNORE skips raises the counter.
+            return ConstraintError(
+                f"AUTOINCREMENT has no id left; pass an id, or replace the table in a migration, in `{shown(self.sql)}`"
+            )
         if isinstance(error, apsw.InterruptError):
             return Interrupted()
         if isinstance(error, KeyError):

@@ -17,7 +17,7 @@ from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, words
 
 LAST_ROWID = (1 << 63) - 1
-"""After a row with this id, SQLite would choose ids at random, or fail as for a full disk. So it is refused."""
+"""After a row with this id, SQLite would choose ids at random. So it is refused."""
 _TOO_LARGE = f"the id {LAST_ROWID} is too large; use a smaller one"
 
 _BYTES_PER_VALUE = 200
@@ -117,7 +117,11 @@ def tables(connection: Connection) -> list[Table]:
 
 
 def guard_rowids(connection: Connection) -> None:
-    """Let statements fail that would store `LAST_ROWID`."""
+    """
+    Let statements fail that would store `LAST_ROWID`.
+
+    With such a trigger, each INSERT has a journal of its own. So the end of AUTOINCREMENT undoes only that statement.
+    """
     for number, table in enumerate(tables(connection)):
         for event in ("INSERT", "UPDATE") if table.rowid and table.name != "sqlite_sequence" else ():
             connection.own(
@@ -144,8 +148,7 @@ def require_migrated(connection: Connection, schema: str) -> None:
     for name, rowid, parent, _ in connection.own("SELECT * FROM pragma_foreign_key_check LIMIT 1"):
         raise ValueError(f"after the migration, row {rowid} of {name} refers to a missing row of {parent}")
     for table in tables(connection):
-        column = "seq" if table.name == "sqlite_sequence" else table.rowid
-        if column and connection.own(f"SELECT 1 FROM {quoted(table.name)} WHERE {column} = {LAST_ROWID}"):
+        if table.rowid and connection.own(f"SELECT 1 FROM {quoted(table.name)} WHERE {table.rowid} = {LAST_ROWID}"):
             raise ValueError(f"after the migration, {table.name} has a row for which {_TOO_LARGE}")
 
 

@@ -175,7 +175,7 @@ class Store:
             raise
 
     def _require_transaction(self, connection: Connection) -> None:
-        if (self._marked or self._sharing or self._is_migrating) and not connection.raw.in_transaction:
+        if (self._marked or self._sharing) and not connection.raw.in_transaction:
             raise self.fail(failure(self.directory, f"SQLite has ended its transaction at `{shown(connection.sql)}`"))
 
     def _prepare_write(self, connection: Connection, statement: Statement, sql: str) -> None:
@@ -387,6 +387,8 @@ class Store:
             return False
 
         connection = self.connection
+        if not connection.raw.in_transaction:
+            raise ValueError("an error that the migration has caught has undone all statements before it")
         connection.is_late = show_life
         schema.require_migrated(connection, self._part._txraft_declared[0])
         connection.own("COMMIT")
