@@ -332,6 +332,14 @@ def test_date_functions_work_on_given_values():
     assert Open().read(sql, [dt.date(2024, 2, 29)]) == [expected]
 
 
+@pytest.mark.parametrize(("seconds", "is_past"), [(-1, True), (-0.5, True), (0.5, False), (1, False)])
+def test_a_datetime_compares_with_the_times_of_sql(seconds, is_past):
+    machine = Open()
+    machine.now = dt.datetime(2024, 1, 2, 12, tzinfo=dt.UTC)
+    due = machine.now + dt.timedelta(seconds=seconds)
+    assert machine.read("SELECT ? < CURRENT_TIMESTAMP", [due]) == [(is_past,)]
+
+
 class Size(enum.Enum):
     LARGE = "L"
 
@@ -350,7 +358,7 @@ def test_parameters_come_back_as_the_fields_of_a_dataclass():
     row = Row(dt.date(2024, 1, 2), dt.datetime(2024, 1, 2, 3, tzinfo=zone), Decimal("1.10"), Size.LARGE, True)
     sql = "SELECT :paid AS paid, :day AS day, :at AS at, :price AS price, :size AS size"
     assert db.execute(sql, vars(row), into=Row) == [row]
-    assert db.execute("SELECT ?", [row.at]) == [("2024-01-02T01:00:00+00:00",)]
+    assert db.execute("SELECT ?", [row.at]) == [("2024-01-02 01:00:00+00:00",)]
     with pytest.raises(DatabaseError, match="no Row: Object missing required field `day`"):
         db.execute("SELECT 1 AS paid", into=Row)
 
@@ -362,6 +370,7 @@ def test_parameters_come_back_as_the_fields_of_a_dataclass():
         ("SELECT ?", {1}, "pass a tuple"),
         ("SELECT ?", ([1],), "parameter 1 is a list"),
         ("SELECT ?", (2**63,), "64 bits"),
+        ("SELECT ?", (dt.datetime.min.replace(tzinfo=dt.timezone.max),), "outside of the years 1 to 9999 in UTC"),
         ("SELECT ?", ("\ud800",), "surrogates"),
         ("SELECT :a", {"b": 1}, "'a' is missing"),
         (b"SELECT 1", (), "pass a text"),

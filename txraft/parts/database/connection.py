@@ -332,9 +332,12 @@ def _refuse(name: str, *_: object) -> None:
 
 def _bound(_: object, number: int, value: object) -> Any:
     """Return a parameter of a type that SQLite lacks as one that it has."""
-    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
-        # So that the order of the texts is that of the times.
-        value = value.astimezone(dt.UTC)
+    if isinstance(value, dt.datetime):
+        # In UTC, the order of the texts is that of the times. With a space, they compare with CURRENT_TIMESTAMP.
+        try:
+            return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat(" ")
+        except OverflowError:
+            raise DatabaseError(f"parameter {number} is outside of the years 1 to 9999 in UTC") from None
     if isinstance(value, dt.date | dt.time):
         return value.isoformat()
     if isinstance(value, Decimal | UUID):
