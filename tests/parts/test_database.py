@@ -214,10 +214,13 @@ def test_a_hook_that_fills_the_database_fails_alone(size, rows):
         ("SELECT 1; COMMIT", "more than one statement"),
         ("SELECT 'é;'; DELETE FROM t", "more than one statement"),
         ("INSERT OR/**/RollBack INTO t (v) VALUES ('first')", "ROLLBACK is not allowed"),
+        ("INSERT OR \ufeffROLLBACK INTO t (v) VALUES ('first')", "ROLLBACK is not allowed"),
         ("DROP TABLE t", "only a @migration"),
         ("CREATE TABLE IF NOT EXISTS t (v)", "only a @migration"),
         ("CREATE TEMP TABLE u (v)", "temporary"),
         ("SELECT * FROM pragma_page_count", "can differ"),
+        ("SELECT v FROM (SELECT 1 AS v, 9 AS page_count) NATURAL JOIN 'Pragma_page_count'", "can differ"),
+        ("SELECT fts5_locale('a', 'b')", "can differ"),
         ("SELECT count(*) FROM sqlite_temp_master", "can differ"),
         ("SELECT * FROM dbstat", "no such table"),
         ("SELECT changes()", "use RETURNING"),
@@ -610,6 +613,13 @@ def test_a_part_may_have_the_database():
 def test_a_wrong_schema_is_refused_at_the_start(schema, why):
     with pytest.raises(ConfigError, match=f"Made.db: .*{why}"):
         served(schema)
+
+
+def test_a_schema_may_come_from_a_file_with_a_byte_order_mark():
+    class Notes(Open):
+        db: Database = Database("\ufeffCREATE TABLE pragma_notes (v)")
+
+    assert Notes().read("SELECT v FROM pragma_notes") == []
 
 
 def test_rows_from_init_are_refused_since_servers_would_lack_them():

@@ -44,11 +44,11 @@ _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "c
 _REFUSED = {
     "changes": "use RETURNING",
     "total_changes": "use RETURNING",
-    **dict.fromkeys(
-        ["load_extension", "fts3_tokenizer", "sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"],
-        "leave it out",
-    ),
+    **dict.fromkeys(["load_extension", "fts3_tokenizer", "fts5_locale", "rtreecheck"], "leave it out"),
+    **dict.fromkeys(["sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"], "leave it out"),
 }
+_PRAGMAS = {f"pragma_{name}" for name in apsw.Connection(":memory:").pragma("pragma_list")}
+"""Pragmas as tables. The authorizer doesn't hear of a table that a statement reads only for NATURAL JOIN or USING."""
 _WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _numbers = itertools.count()
 
@@ -185,6 +185,8 @@ class Connection:
         if "rollback" in tokens:
             # It would also undo the commands before this one, which share SQLite's transaction.
             raise self._invalid('ROLLBACK is not allowed; use ABORT, or write "rollback" in quotes if it is a name')
+        for name in sorted(_PRAGMAS.intersection(lower(each.strip("'\"`[]")) for each in tokens)):
+            raise self._invalid(f"{name} can differ between servers; read sqlite_schema")
         is_readonly, columns, length = self._compile(sql, parameters, verb)
         if {*words(sql[length:])} - {";"}:
             raise self._invalid("this is more than one statement; pass one at a time")
@@ -230,7 +232,7 @@ class Connection:
             why = "virtual tables are not supported; use an ordinary table"
         elif database == "temp" and action in (*_WRITES, apsw.SQLITE_CREATE_TEMP_TRIGGER):
             why = "temporary objects are in no snapshot; leave TEMP out"
-        elif action == apsw.SQLITE_READ and name.startswith(("pragma_", "sqlite_temp_")):
+        elif action == apsw.SQLITE_READ and name.startswith("sqlite_temp_"):
             why = f"{first} can differ between servers; read sqlite_schema"
         elif action in _WRITES and name == "sqlite_sequence" and self._verb in _ROWS:
             why = "only SQLite may change sqlite_sequence; insert a row with the id that you want"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 _LETTER = r"[A-Za-z0-9_$\x80-\U0010ffff]"
 _TOKEN = re.compile(
     rf"""
-    (?P<comment> --[^\n]* | /\*.*?(?:\*/|\Z) )
+    (?P<comment> --[^\n]* | /\*.*?(?:\*/|\Z) | \ufeff )
     | (?:'[^']*')+ | (?:"[^"]*")+ | (?:`[^`]*`)+ | \[[^\]]*\]
     | [$@:\#] (?:{_LETTER}|::)+ (?:\([^\s)]*\))?
     | {_LETTER}+ | <= | >= | <> | != | == | \|\| | ->> | -> | << | >> | [^ \t\n\f\r]
