@@ -651,7 +651,8 @@ def test_an_operator_reads_within_bounds(log):
     )
     assert operators.select(log.replica, "EXPLAIN QUERY PLAN SELECT * FROM t").rows[0][-1] == "SCAN t"
     assert [(each.name, each.rows) for each in operators.tables(log.replica)][2:] == [("days", 0), ("t", 1)]
-    for sql, why in [("DELETE FROM t", "--write"), ("DROP TABLE t", "@migration"), (ENDLESS, "interrupted")]:
+    refused = {"DELETE FROM t": "--write", "DROP TABLE t": "@migration", ENDLESS: "interrupted"}
+    for sql, why in {**refused, "PRAGMA table_info(t)": "sqlite_schema has", "SELCT 1": "or DELETE, in"}.items():
         with pytest.raises(DatabaseError, match=why):
             operators.select(log.replica, sql)
     assert operators.database_path(Log(Locks).replica) is None
@@ -661,7 +662,7 @@ def test_a_repair_is_tried_first_and_is_one_transaction_on_each_server(log):
     for sql, why in [
         ("SELECT 1", "nothing"),
         ("DROP TABLE t", "@migration"),
-        (f"INSERT INTO t (v) {ENDLESS}", "50 ms"),
+        (f"INSERT INTO t (v) {ENDLESS}", "the repair .* 50 ms.* narrower WHERE"),
     ]:
         with pytest.raises(DatabaseError, match=why):
             operators.repair_entry(log.replica, sql)

@@ -39,6 +39,12 @@ READS = 128
 
 _ROWS = {"select", "values", "with", "insert", "replace", "update", "delete"}
 _SCHEMA = {"create", "alter", "drop"}
+_INSTEAD = {
+    **dict.fromkeys(["begin", "commit", "end", "savepoint", "release"], "; each command is a transaction already"),
+    "rollback": "; raise an exception to undo the command",
+    "pragma": "; txraft makes the settings, and sqlite_schema has the tables",
+    "explain": "; only `raftctl sql` runs EXPLAIN QUERY PLAN",
+}
 _DATES = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
 _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
 _REFUSED = {
@@ -180,8 +186,7 @@ class Connection:
         verb = tokens[0] if tokens else ""
         is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= _ROWS
         if verb not in _ROWS | _SCHEMA and not is_plan:
-            advice = "each command is a transaction already, and txraft sets up the engine"
-            raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE; {advice}")
+            raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE{_INSTEAD.get(verb, '')}")
         if "rollback" in tokens:
             # It would also undo the commands before this one, which share SQLite's transaction.
             raise self._invalid('ROLLBACK is not allowed; use ABORT, or write "rollback" in quotes if it is a name')

@@ -340,7 +340,7 @@ class Store:
             try:
                 yield connection
             except Interrupted:
-                raise too_slow(connection.sql) from None
+                raise too_slow(connection.sql, is_repair=may_try) from None
             finally:
                 self.end_query()
                 self._require_transaction(connection)
@@ -408,9 +408,10 @@ def _has_broken_keys(connection: Connection) -> bool:
     return bool(connection.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
 
-def too_slow(sql: str) -> DatabaseError:
-    """Return the error of a query that was interrupted."""
+def too_slow(sql: str, is_repair: bool = False) -> DatabaseError:
+    """Return the error of a statement that was interrupted."""
+    what, advice = ("repair", "use a narrower WHERE on an index") if is_repair else ("query", "add an index or a LIMIT")
     return DatabaseError(
-        f"the query was interrupted after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile; "
-        f"add an index or a LIMIT for `{shown(sql)}`"
+        f"the {what} was interrupted after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile; "
+        f"{advice} for `{shown(sql)}`"
     )
