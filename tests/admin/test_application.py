@@ -317,6 +317,14 @@ def test_monitor_gets_nothing_and_unfit_server_gives_nothing(site, flag):
         assert site.admin.post(path, body).code == 503, path
 
 
+def test_a_command_that_a_browser_sends_again_runs_once(site):
+    def call(method, request_id):
+        return site.admin.post("/v1/call", {"method": method, "arguments": {"account": "zoe"}, "id": request_id})
+
+    assert [call("deposit", each).code for each in ("one", "one", "two", "", "")] == [200, 504, 200, 200, 200]
+    assert [call("balance", "three").json for _ in range(2)] == 2 * [{"result_json": "4"}]
+
+
 def test_other_state_machines_get_a_clear_answer():
     _, admin = started(size=1)
     for path, body in REQUESTS.items():

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import mmap
 import zlib
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +46,9 @@ CHILD_SILENCE_S = 60
 MAX_WATCHES = 50
 """The most requests that wait for a new result here. Further callers poll, so connections stay free."""
 
+KEPT_IDS = 1000
+"""A server remembers the `id` of so many commands."""
+
 
 class _TooLarge(BaseException):
     """Ends a job on the reactor's thread."""
@@ -61,6 +65,7 @@ class Application:
         """:param forker: None: this process does all the work."""
         self._node, self._forker = node, forker
         self._watches = 0
+        self._ids: deque[str] = deque(maxlen=KEPT_IDS)
         # A child may need as much memory as the server, so there is only one.
         self._child = DeferredLock()
         self._written: memoryview | None = None
@@ -90,13 +95,18 @@ class Application:
         head = {name: getattr(about, name) for name in ("name", "doc", "version", "parts")}
         return head | {"methods": methods, "$defs": schemas.components}
 
-    async def call(self, **request: Any) -> Answer:
+    async def call(self, id: str = "", **request: Any) -> Answer:
         """
         Run a command at most once, or a query. Return its `result_json`. See `schema.Call` for the request.
 
         Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `RaftNode.propose`.
         """
         method, call = await self._prepare(**request)
+        if id and method.is_command:
+            # A browser sends a POST again by itself if a connection that it has used before breaks.
+            if id in self._ids:
+                raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
+            self._ids.append(id)
         try:
             outcome = await (self._node.propose if method.is_command else self._node.read)(call)
         except OutcomeUnknown as error:

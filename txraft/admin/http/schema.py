@@ -123,9 +123,7 @@ class RemoveUser(Fields):
     last: bool = False
 
 
-class Call(Fields):
-    """An argument may be in any one of the four fields. docs/json.md says how JSON and texts have each type."""
-
+class _Call(Fields):
     method: Annotated[str, _about("a command or query, such as deposit or mails.put")]
     arguments: Annotated[dict[str, Any], _about("values by name")] | UnsetType = UNSET
     positional: Annotated[list[str], _about("the first arguments, as a person types them")] | UnsetType = UNSET
@@ -133,7 +131,13 @@ class Call(Fields):
     json_texts: Annotated[dict[str, str], _about("by name, each as a text of JSON")] | UnsetType = UNSET
 
 
-class Watch(Call):
+class Call(_Call):
+    """An argument may be in any one of the four fields. docs/json.md says how JSON and texts have each type."""
+
+    id: Annotated[str, Meta(max_length=64), _about("unique; if this server gets it again, no command runs again")] = ""
+
+
+class Watch(_Call):
     seen: Annotated[str, _about("the digest in the last answer")] = ""
     wait_ms: Annotated[int, Meta(ge=0, le=30_000), _about("how long to wait for another result")] = 10_000
 

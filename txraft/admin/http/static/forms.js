@@ -165,7 +165,8 @@ class Call {
     button.ariaDisabled = "true";
     const request = this.begin(), began = performance.now(), rest = pause(this.method.kind === "command" ? 400 : 0);
     try {
-      const answer = await ask("/v1/call", request);
+      // With an id, a command runs once even if the browser sends the request again after a broken connection.
+      const answer = await ask("/v1/call", { ...request, id: crypto.getRandomValues(new Uint32Array(4)).join("-") });
       this.showResult(`Result at ${now()}, after ${Math.ceil(performance.now() - began)} ms`, answer.result_json);
     } catch (error) {
       this.showError(error);
