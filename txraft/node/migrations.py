@@ -13,6 +13,7 @@ a result is about one entry of the log.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
@@ -350,6 +351,12 @@ def _failed(switching: Switching) -> str:
         f"The {switching.title} failed {switching.problem}. The old version goes on, and its state is unchanged. "
         "Deploy a corrected method or the old file. Or remove the cause, and run `raftctl migrate`."
     )
+
+
+def without_exception(text: str) -> str:
+    """Return a text that may end with the sentences of `_failed`, without the exception. That may quote the state."""
+    found = re.search(r"The migration of \S+ from version \d+ to \d+ failed on \S+(?=: )", text)
+    return f"{text[: found.end()]}. The servers' logs say why." if found else text
 
 
 def _can_go(switching: Switching) -> str:

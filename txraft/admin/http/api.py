@@ -25,6 +25,7 @@ from txraft.admin.http.endpoints import (
     properties_of,
     read_json,
     read_query,
+    visible_to,
 )
 from txraft.admin.operations import Operations
 from txraft.admin.problems import KINDS_BY_CODE
@@ -467,7 +468,8 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
         values = read_query(request, route.parameters)
         if route.body is not None:
             values |= read_json(request, route.body)
-        return maybeDeferred(route.handle, operations, values).addCallback(route.respond)
+        answer = maybeDeferred(route.handle, operations, values)
+        return answer.addCallback(lambda value: route.respond(visible_to(request, value)))
 
     return Endpoint(route.method, route.path, handle, json_problem)
 

@@ -20,6 +20,7 @@ from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
+from txraft.node.migrations import without_exception
 from txraft.seams import ISnapshotReader
 
 MAX_BODY_BYTES = 64 * 1024
@@ -248,6 +249,17 @@ def _decode(parameters: Mapping[bytes, list[bytes]]) -> dict[str, str]:
 
 
 # -- writing responses
+
+
+def visible_to(request: Request, answer: Any) -> Any:
+    """Return an answer of `Operations`. A client that may only monitor doesn't get a failed migration's exception."""
+    if not getattr(request, "is_monitor", False):
+        return answer
+    if isinstance(answer, dict):
+        return {name: visible_to(request, each) for name, each in answer.items()}
+    if isinstance(answer, list | tuple):
+        return [visible_to(request, each) for each in answer]
+    return without_exception(answer) if isinstance(answer, str) else answer
 
 
 def json_response(value: object, code: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Response:
