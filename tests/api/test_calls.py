@@ -65,6 +65,10 @@ class Bank(Machine):
     def numbers(self, count: int) -> dict[str, list[timedelta]]:
         return {"all": [timedelta(seconds=each) for each in range(count)]}
 
+    @query
+    def negate(self, value: bool) -> bool:
+        return not value
+
     @command
     def broken(self) -> int:
         return "five"
@@ -121,6 +125,14 @@ def test_a_wrong_request_does_nothing_and_says_why(bank, request_, headers, prob
     assert response.problem == problem
     assert words in response.json["detail"]
     assert client.ask("GET", BALANCE).json == 0
+
+
+def test_a_query_string_may_have_a_boolean_as_python_writes_it(bank):
+    assert [bank.ask("GET", f"/call/negate?value={each}").json for each in ("True", "false")] == [False, True]
+
+
+def test_a_url_that_is_not_percent_encoded_gets_advice(bank):
+    assert "percent-encoded" in bank.ask("GET", "/call/balance?account=Zoë").json["detail"]
 
 
 def test_a_wrong_argument_is_named_in_a_member(bank):
@@ -386,6 +398,11 @@ def test_a_page_of_another_origin_makes_no_call(bank, headers, status):
     assert client.ask("GET", BALANCE).json == 0
     responses = client.ask("GET", BALANCE, **headers), client.ask("POST", DEPOSIT, FIVE, **headers)
     assert [each.status for each in responses] == [status, status]
+
+
+def test_a_proxy_that_changes_the_host_is_named_as_a_cause(bank):
+    detail = bank.ask("GET", BALANCE, Host="shop.example", Origin="http://shop.example:8000").json["detail"]
+    assert 'the Host header, which is "shop.example"' in detail
 
 
 # -- watches

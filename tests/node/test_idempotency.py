@@ -261,10 +261,10 @@ def test_entries_of_others_drop_the_expired_keys_of_a_quiet_user_in_steps():
     table = SessionTable()
     for name in ("ann", "bob"):
         table.change_user(UserChange(ChangeKind.ADD, name, "x"))
-    for number in range(300):
+    for number in range(40):
         add(table, b"%d" % number, user="ann")
     counts = [add(table, b"one", 2000, user="bob") and len(table.idempotency) for _ in range(2)]
-    assert counts == [1 + 300 - idempotency.SWEEP, 1]
+    assert counts == [1 + 40 - 32, 1], "the size of a step is part of the format"
     assert table.idempotency.size_of("ann") == 0
 
 

@@ -6,16 +6,19 @@ import random
 import pytest
 from twisted.internet.task import deferLater
 
+from tests.support.http import Admin
 from tests.support.migrating import bank, bank_v1
 from tests.support.seeds import seeds
 from tests.support.simulated_api import Ports
 from tests.support.simulated_clients import Network
 from txraft import migration
+from txraft.admin.http.api import ROUTES
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.errors import ChangeRefused
+from txraft.monitoring.monitor import Monitor
 from txraft.node import migrations
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
@@ -26,19 +29,20 @@ from txraft.typed.switching import SWITCH
 OLD, NEW = bank_v1.Bank, bank.Bank
 
 
-def variant(method=None):
+def variant(method=None, *without):
     """Return the new class with another migration, or with none."""
-    members = {name: value for name, value in vars(NEW).items() if name not in ("from_version_1", "mails", "locks")}
+    left_out = ("from_version_1", "mails", "locks", *without)
+    members = {name: value for name, value in vars(NEW).items() if name not in left_out}
     return type("Bank", NEW.__bases__, members | ({"from_version_1": migration(method)} if method else {}))
 
 
 class World:
     """Three servers with the old class, and a client."""
 
-    def __init__(self, seed=0, passive=0, **settings):
+    def __init__(self, seed=0, passive=0, new=NEW, **settings):
         self.classes = {}
         self.cluster = Cluster(
-            seed, machine_of=lambda name: TypedStateMachine(self.classes.get(name, NEW)), passive=passive, **settings
+            seed, machine_of=lambda name: TypedStateMachine(self.classes.get(name, new)), passive=passive, **settings
         )
         self.ids, self.run = self.cluster.founders, self.cluster.run
         self.network = Network(self.cluster, seed)
@@ -371,3 +375,43 @@ def test_an_idempotency_key_outlives_a_migration():
     world.run(2)
     # The new class would refuse that amount.
     assert [deposit("before", 3000), deposit("after", 1)] == [8020, 8021]
+
+
+def test_a_repetition_that_fits_no_method_after_a_migration_is_told_that_it_has_run():
+    without_deposit = variant(NEW.from_version_1, "deposit")
+    world = World(new=without_deposit)
+    ports = Ports(world.cluster)
+    world.cluster.on_start = lambda server: (world.network._open_port(server), ports.open(server))
+
+    def statuses(method, key):
+        request = "POST", f"/call/{method}", {"name": "ann", "amount": 1}
+        return {ports.ask(*request, at=name, Idempotency_Key=key).status for name in world.ids}
+
+    world.deploy_all(OLD)
+    world.run(2)
+    assert [statuses("deposit", "used"), statuses("depost", "used")] == [{200}, {404}]
+    world.deploy_all(without_deposit)
+    world.wait(lambda: world.versions() == {NEW.version})
+    world.run(2)
+    assert [statuses("deposit", "used"), statuses("deposit", "new")] == [{410}, {404}]
+
+
+def quotes_the_state(self, old: OLD):
+    raise ValueError(f"Too much. See:\n{old.balances}. Ask {[*old.balances]}")
+
+
+def test_the_token_for_monitoring_does_not_get_the_exception_of_a_migration():
+    world = World()
+    world.call(OLD.deposit, "cleopatra", 1)
+    world.deploy_all(variant(quotes_the_state))
+    world.wait(lambda: "migration_failed" in world.reasons())
+    admin = Admin(world.cluster, world.cluster.elect(), token=b"operator", monitor_token=b"monitor")
+    Monitor(admin.operations.health, admin.operations.history, world.cluster.clock).startService()
+    world.run(2)
+
+    def paths_with(words, token):
+        paths = ["/stat", "/metrics", "/readyz", *(route.path for route in ROUTES if route.method == "GET")]
+        return {path for path in paths if words in admin.ask("GET", path, authorization=f"Bearer {token}").text}
+
+    assert paths_with("cleopatra", "monitor") == set()
+    assert paths_with("from version 1 to 2 failed", "monitor") == paths_with("cleopatra", "operator") >= {"/v1/health"}

@@ -316,7 +316,7 @@ def test_outcomes():
         (float, "nan", None, None),
         (Decimal, "0.10", '"0.10"', '"0.10"'),
         (bool, "true", "true", "true"),
-        (bool, "False", None, "false"),
+        (bool, "False", "false", "false"),
         (Literal["1", "2"], "1", '"1"', '"1"'),
         (Colour, "RED", None, '"red"'),
         (dt.timedelta, "1.5", "1.5", "1.5"),

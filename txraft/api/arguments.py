@@ -95,7 +95,7 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
                 waiting += [_in_key(key) for key in value if _JSON_KEY.match(key)]
             elif type(value) is Decimal or (type(value) is int and not -_SHORT < value < _SHORT):
                 # An integer with 4,000 digits takes as long as hundreds of values, also if it is written `1e4000`.
-                digits = value.adjusted() if type(value) is Decimal else value.bit_length() * 3 // 10
+                digits = value.adjusted() if isinstance(value, Decimal) else value.bit_length() * 3 // 10
                 left -= max(0, min(digits, MAX_DIGITS) - 310) // 5
             if left < 0:
                 raise _too_many(name[:80], argument=name[:80])

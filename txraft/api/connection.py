@@ -173,7 +173,8 @@ class _Wire:
     def write(self, data: bytes) -> None:
         """twisted.web itself writes only "100 Continue", and a "400 Bad Request" without a body."""
         if data.startswith(b"HTTP/1.1 400"):
-            self._connection.end_with(Problem(Kind.BAD_REQUEST, "this isn't valid HTTP/1.1, or has too many headers"))
+            why = "this isn't valid HTTP/1.1, has a URL that isn't percent-encoded, or has too many headers"
+            self._connection.end_with(Problem(Kind.BAD_REQUEST, why))
         else:
             self._connection.send(data)
 

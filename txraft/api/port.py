@@ -23,8 +23,8 @@ from txraft.api.problems import Kind, Problem
 from txraft.errors import ConfigError
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
 from txraft.net.origins import is_our_name, is_same_origin
-from txraft.typed.description import MachineInfo, MethodInfo, describe_machine, quoted, suggestion
-from txraft.typed.json_calls import call_from_json
+from txraft.typed.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
+from txraft.typed.json_calls import WrongArguments, call_from_json
 from txraft.typed.json_values import dumps
 from txraft.typed.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
@@ -125,7 +125,9 @@ class Api:
             referer = exchange.header(b"Referer")
             origin = exchange.header(b"Origin") or (referer and b"/".join(referer.split(b"/", 3)[:3]))
             if not is_same_origin(host, origin, exchange.header(b"Sec-Fetch-Site")):
-                raise Problem(Kind.FORBIDDEN, "the request comes from a web page of another origin")
+                seen = quoted((host or b"").decode("latin-1"))
+                advice = f"a proxy for your own pages must not change the Host header, which is {seen} here"
+                raise Problem(Kind.FORBIDDEN, f"the request comes from a web page of another origin; {advice}")
 
     def _require_serving(self, exchange: Exchange) -> None:
         if (refusal := self._host.why_not_serving()) is not None:
@@ -178,7 +180,11 @@ class Api:
         path, _, query = exchange.uri.partition(b"?")
         about = self._describe()
         if path.startswith(b"/call/"):
-            self._call(exchange, about.method(unquote(path[6:]), self._served), query, user)
+            try:
+                self._call(exchange, about.method(unquote(path[6:]), self._served), query, user)
+            except (UnknownMethod, WrongArguments) as error:
+                self._require_no_repetition(exchange, user, error)
+                raise
         elif path != b"/openapi.json":
             why = f"unknown path {quoted(path.decode('latin-1'))}; call /call/NAME, and see /openapi.json for the names"
             raise Problem(Kind.NOT_FOUND, why)
@@ -211,6 +217,18 @@ class Api:
         else:
             self._host.submit_with_key(user.name, key, identity_of(method, arguments), call, answer)
         exchange.is_submitted = True
+
+    def _require_no_repetition(self, exchange: Exchange, user: User, misfit: Exception) -> None:
+        """
+        A migration may have changed a method since its command ran. Then "correct the request" would run it twice.
+
+        This server has applied the switch, so it has each key of the earlier class.
+        """
+        if exchange.method == b"POST" and user.may_write and self._machine.switching.switched_index:
+            key = key_of(exchange)
+            if key is not None and self._host.has_key(user.name, key):
+                why = "a command with this key was executed, but this request doesn't fit the class since its migration"
+                raise Problem(Kind.ANSWER_NOT_KEPT, f"{why}: {misfit}")
 
 
 def _user_and_password(credentials: bytes) -> tuple[str, bytes]:

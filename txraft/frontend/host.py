@@ -165,6 +165,10 @@ class Host(MultiService):
         """
         self._node.keyed.submit(user, key, arguments, command, waiter)
 
+    def has_key(self, user: str, key: bytes) -> bool:
+        """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""
+        return self._node.keyed.has_key(user, key)
+
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all requests, such as on standby during a deployment, or None."""
         return self._node.why_not_serving()

@@ -45,6 +45,10 @@ class KeyedCommands:
         entry = KeyedCommand(user, hash_of(key), hash_of(arguments), settings.idempotency_age, max_keys, command)
         self._submit(entry.encode(), len(command), waiter if has_space else _AtLimit(self, entry, waiter))
 
+    def has_key(self, user: str, key: bytes) -> bool:
+        """See `Host.has_key`."""
+        return self._table.has(user, hash_of(key))
+
     def has_space(self, user: str) -> bool:
         """Return whether a user's keys take less than `max_idempotency_bytes`."""
         return self._table.size_of(user) < self._server.settings.max_idempotency_bytes

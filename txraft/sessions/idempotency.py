@@ -44,8 +44,12 @@ LETTERS = (LETTER, _USED, _USER)
 PART = "idempotency keys"
 """What the comparison of replicas calls this table."""
 
-SWEEP = 256
-"""How many expired keys of a user one entry drops at most. All servers must drop the same, so never change this."""
+SWEEP = 32
+"""
+How many expired keys of a user one entry drops at most. A server may apply a thousand entries in one reactor turn.
+
+All servers must drop the same, so never change this.
+"""
 
 KEY_BYTES = 200
 """About how much memory a key takes without its answer."""
@@ -166,6 +170,11 @@ class KeyTable:
         """Return about how many bytes a user's keys and answers take. This may differ between servers."""
         account = self._accounts.get(user or DEFAULT)
         return 0 if account is None else account.size
+
+    def has(self, user: str, key_hash: bytes) -> bool:
+        """Return whether a command of this user was executed with this key."""
+        account = self._accounts.get(user or DEFAULT)
+        return account is not None and key_hash in account.records
 
     def usage(self) -> tuple[int, int]:
         """Return the most keys that one user has, and the most bytes."""

@@ -347,7 +347,7 @@ def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
     """
     Return the JSON that a text from a query string or a shell stands for. The type decides: `20` may be a text.
 
-    :param by_hand: a person has typed it. Also accept `5m`, `True`, `None`, the name of an enum's member, a time
+    :param by_hand: a person has typed it. Also accept `5m`, `yes`, `None`, the name of an enum's member, a time
         without seconds, and a text without quotes where arrays or objects are possible, too.
     :raises Mismatch: the text must be JSON, and isn't.
     """
@@ -371,7 +371,8 @@ def _literal(text: str) -> list[Any]:
     """Return the number or the boolean that a text looks like, if any."""
     if _NUMBER.fullmatch(text) and len(text) <= MAX_DIGITS:
         return [int(text) if text.lstrip("+-").isdigit() else Decimal(text)]
-    return [text == "true"] if text in ("true", "false") else []
+    # With a capital, as `requests` and `urlencode` write them.
+    return [text in ("true", "True")] if text in ("true", "false", "True", "False") else []
 
 
 def _meanings(text: str, members: list[Any]) -> list[Any]:
