@@ -5,7 +5,7 @@ import pickle
 from datetime import timedelta
 
 from txraft import Machine, command, query
-from txraft.parts import Claimed, Coordinator, Jobs, Locks, Schedule, Slot
+from txraft.parts import Claimed, Coordinator, Holder, Jobs, Locks, Schedule, ScheduleInfo, Slot
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -105,6 +105,10 @@ class Times(Schedule):
     _skipped: list[str]
 
 
+class Audit(Machine):
+    schedules: list[ScheduleInfo]
+
+
 class Office(Coordinator):
     version = 2
 
@@ -112,6 +116,8 @@ class Office(Coordinator):
     plain: Plain
     doors: Doors
     schedule: Times
+    audit: Audit
+    seen: list[Holder]
 
 
 def calls() -> list[bytes]:

@@ -1,4 +1,4 @@
-"""A program of 0.3 that derives classes from txraft's parts goes on unedited, whatever names and versions it has."""
+"""A program of 0.3 that derives classes from txraft's parts goes on unedited, whatever its names and versions are."""
 
 from __future__ import annotations
 

@@ -17,8 +17,7 @@ from txraft.typed.determinism import doubts
 from txraft.typed.generics import class_of
 from txraft.typed.invented import invent_call
 from txraft.typed.machine import Machine
-from txraft.typed.migration import changed_results
-from txraft.typed.parts import layout_of
+from txraft.typed.migration import changed_results, lineage_of
 from txraft.typed.port import listen
 from txraft.typed.records import classes_in
 from txraft.typed.revisions import among_parts
@@ -50,9 +49,9 @@ class TypedPlugin(Plugin):
             raise ConfigError(f"{machine.__name__} can't be served: {error}") from error
         self._methods = methods_of(machine)
         # See `IMachineWithParts`.
-        classes = {path: part.machine for path, part in layout_of(machine).parts.items()}
-        versions = {path: each.version for path, each in classes.items() if path}
-        versions |= among_parts(each._txraft_revision for each in classes.values())
+        schemas = lineage_of(machine).schemas(machine)
+        versions = {path: each.version for path, each in schemas.items() if path}
+        versions |= among_parts(each.revision for each in schemas.values())
         parts = [f",{path}={version}" for path, version in sorted(versions.items())]
         self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 

@@ -17,6 +17,14 @@ from collections.abc import Iterable
 REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
 
+_RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
+"""The revision in which each public record got its last field. A user's machine that has one changes with it."""
+
+
+def revision_of(own: int, classes: Iterable[type]) -> int:
+    """Return the revision of a schema, given that of the machine's class, and the classes in its annotations."""
+    return max([own, *(_RECORDS.get(f"{each.__module__}.{each.__qualname__}", 1) for each in classes)])
+
 
 def among_parts(revisions: Iterable[int]) -> dict[str, int]:
     """Return what a list of the parts' versions says about their revisions. Release 0.3 has 1, and says nothing."""

@@ -27,7 +27,7 @@ from txraft.typed.machine import Machine
 from txraft.typed.parts import Part, full_name, layout_of
 from txraft.typed.parts import methods_of as methods_of
 from txraft.typed.records import Classes, classes_in
-from txraft.typed.revisions import REVISION
+from txraft.typed.revisions import REVISION, revision_of
 from txraft.typed.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.types import Description, describe, reads, show
 
@@ -147,7 +147,7 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
     wakes = part.machine.wake is not Machine.wake
     constants = _constants(types_in(part)) | _outlines(part) | constants_of(machine, part)
-    if (revision := part.machine._txraft_revision) > 1:
+    if (revision := revision_of(part.machine._txraft_revision, classes_in(types_in(part)))) > 1:
         constants[REVISION] = _any.encode(revision)
     return Schema(version, methods, attributes, wakes, "", constants)
 
