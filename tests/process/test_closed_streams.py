@@ -1,4 +1,4 @@
-"""Programs that start without stdin, stdout or stderr, as from some schedulers and with `>&-`."""
+"""Programs that start without stdin, stdout or stderr, as with `>&-`, or whose stdout fails."""
 
 from __future__ import annotations
 
@@ -41,6 +41,22 @@ def test_the_server_and_each_script_work_as_with_dev_null(tmp_path, shell, port)
     assert status("log_reader restored <&-") == 0
     assert status("raftctl manhole-password passwords olga <&-") == 2, "the password is empty"
     assert status("raftctl health >&- 2>&-") == 3, "no server answers"
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_a_stdout_that_fails_ends_a_script_with_a_sentence(tmp_path, shell, port):
+    def ending(line, unbuffered=""):
+        done = run(shell(f"env PYTHONUNBUFFERED={unbuffered} {line} >/dev/full"), tmp_path)
+        assert done.stderr.startswith(f"{line.split()[0]}: can't write the output: No space left on device.")
+        assert done.stderr.count("\n") == 1
+        return done.returncode
+
+    with started(shell("twistd -n --pidfile= raftcore"), tmp_path) as server:
+        wait_until(lambda: ask(port, "set fruit apple").startswith("OK"), "the server leads")
+        assert ending("raftctl members") == 1
+        terminate(server)
+    assert ending("raftctl health", unbuffered="1") == 3, "no server answers"
+    assert ending("raftctl log") == ending("raftctl --help") == 1
 
 
 def test_a_daemon_keeps_its_reactor(tmp_path, shell, port, stack):

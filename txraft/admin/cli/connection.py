@@ -20,6 +20,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
+from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoints
 from txraft.admin.private_files import read_token
@@ -270,6 +271,7 @@ def run_reactor(work: Callable[[Any], Deferred[int]], screen: Screen) -> int:
         working = work(reactor)
         # Cancel before the reactor closes the connections. Otherwise it would look as if the server had closed them.
         reactor.addSystemEventTrigger("before", "shutdown", working.cancel)
+        working.addErrback(lambda failure: failure.trap(OutputFailed) and 1)
         return working.addCallbacks(ended.append, lambda failure: failure.trap(CancelledError) and None)
 
     use_monotonic_clock(reactor)
@@ -302,11 +304,6 @@ def carry_out(work: Work, target: Target, screen: Screen, http: Any, clock: Any,
             screen.failed(error)
             if isinstance(error, NoAnswer) and str(error).endswith(CLOSED):
                 _explain_closed(error.server, target, screen)
-            return 1
-        except BrokenPipeError:
-            # The reader of our output, such as `head`, has ended. Without this line, Python would fail at exit, when
-            # it flushes stdout.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return 1
 
     return Deferred.fromCoroutine(to_the_end())

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from txraft.admin.cli.offline import lines, paths, preface, with_data
+from txraft.admin.cli.output import run_script
 from txraft.admin.cli.owners import files_of_server
 from txraft.config.plugins import command_from_text, find_state_machine
 from txraft.core.log import EntryKind, EntryRun
@@ -29,7 +30,6 @@ from txraft.core.machine_id import machine_name
 from txraft.core.membership import NOBODY, Membership
 from txraft.errors import StorageError, TxraftError
 from txraft.storage.stopped import StoppedLog, StoppedServer
-from txraft.util.streams import open_closed_streams
 
 CHOP_WARNING = (
     "Warning: this server may have acknowledged these entries to clients or to the leader. In a cluster of several "
@@ -140,7 +140,10 @@ def _read_line() -> str:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `log_reader`. Return the exit status."""
-    open_closed_streams()
+    return run_script("log_reader", lambda: _run(arguments))
+
+
+def _run(arguments: Sequence[str] | None) -> int:
     parser = argparse.ArgumentParser(
         prog="log_reader", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

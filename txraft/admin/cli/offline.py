@@ -112,14 +112,7 @@ def _index(text: str) -> int:
 
 def log(options: argparse.Namespace) -> int:
     """Run `raftctl log`. Return the exit status: 1 if the log is damaged, or has none of the requested entries."""
-    try:
-        status = with_data(_find_data(options), ReadOnlyFiles(), lambda server: _print_log(options, server))
-        sys.stdout.flush()
-    except BrokenPipeError:
-        # The reader, such as `head`, has ended. Without this line, Python would fail when it flushes at its exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
-    return status
+    return with_data(_find_data(options), ReadOnlyFiles(), lambda server: _print_log(options, server))
 
 
 def _print_log(options: argparse.Namespace, server: StoppedServer) -> int:

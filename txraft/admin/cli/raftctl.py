@@ -13,8 +13,8 @@ from collections.abc import Container, Sequence
 
 from txraft import __version__
 from txraft.admin.cli.mistakes import WrongUsage
+from txraft.admin.cli.output import OutputFailed, run_script
 from txraft.errors import TxraftError
-from txraft.util.streams import open_closed_streams
 
 COMMANDS = {
     "health": ("txraft.admin.cli.status", "say whether the cluster is well, and what to do"),
@@ -117,10 +117,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `raftctl`. Return the exit status: 0 success, 1 failure, 2 wrong command line."""
-    open_closed_streams()
-    options = parse(arguments)
+    return run_script("raftctl", lambda: _run(parse(arguments)))
+
+
+def _run(options: argparse.Namespace) -> int:
     try:
         status: int = options.run(options)
+    except OutputFailed:
+        raise
     except (TxraftError, OSError) as error:
         print(f"raftctl: {error}", *getattr(error, "__notes__", ()), sep="\n", file=sys.stderr)
         return 2 if isinstance(error, WrongUsage) else 1

@@ -18,10 +18,10 @@ from twisted.internet.defer import Deferred
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import admin_address, server_id
 from txraft.admin.cli.membership import plan_change, plan_transfer
+from txraft.admin.cli.output import run_script
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Answer, problem_in
 from txraft.errors import TxraftError
-from txraft.util.streams import open_closed_streams
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -130,8 +130,10 @@ def steps(client: AdminClient, options: argparse.Namespace) -> list[Step]:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `reconfigure`. Return the exit status: 0 success, 1 failure, 2 wrong command line."""
-    open_closed_streams()
-    options = parse(arguments)
+    return run_script("reconfigure", lambda: _run(parse(arguments)))
+
+
+def _run(options: argparse.Namespace) -> int:
     return connection.run(options, lambda client, screen: reconfigure(client, screen, options))
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 from collections.abc import Callable, Sequence
 
 from twisted.internet.defer import Deferred
 
 from txraft.admin.cli import connection, tables
+from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Answer, ErrorResponse, problem_in
 from txraft.admin.problems import NoAnswer
@@ -84,7 +86,9 @@ def health(options: argparse.Namespace) -> int:
         screen.answer(answer, tables.verdict(answer["verdict"]))
         return 0
 
-    connection.run(options, ask, None if options.json else _MonitorScreen(sys.stdout, sys.stderr))
+    # For a monitor, the status 1 would mean that the cluster is degraded.
+    with contextlib.suppress(OutputFailed):
+        connection.run(options, ask, None if options.json else _MonitorScreen(sys.stdout, sys.stderr))
     return EXIT_STATUSES.get(states[0], UNKNOWN) if states else UNKNOWN
 
 
