@@ -122,8 +122,8 @@ def _encode(method: MethodInfo, values: dict[str, Any]) -> bytes:
     kwargs = {name: values[name] for name in signature_of(method.function).keywords if name in values}
     try:
         return encode_call(method.function, args, kwargs)
-    except Exception as error:
-        # The method's own check may raise anything.
+    except BaseException as error:
+        # The method's own check may raise anything. One that was written for a script may even call `sys.exit`.
         why = str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
         raise WrongArguments(printable(why)) from None
 
@@ -142,7 +142,7 @@ def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
         decode_outcome(method.function, outcome)
     try:
         result = decode_outcome(method.function, outcome)
-    except Exception as error:
+    except BaseException as error:
         # Not only a `TypeError`: `__post_init__` of the result's class may raise anything.
         raise WrongResult(printable(str(error).partition(". If the servers")[0])) from None
     return dumps(result)
@@ -156,7 +156,7 @@ def _described(method: MethodInfo, outcome: bytes) -> MethodRaised:
         decode_outcome(method.function, outcome)
     except CommandFailed:
         pass
-    except Exception as error:
+    except BaseException as error:
         # Its class may have a `__str__`.
         message = str(error)
     return MethodRaised(name.rpartition(".")[2], message, attributes, notes)
