@@ -183,6 +183,18 @@ def test_a_client_keeps_its_lock_and_its_job_while_time_passes_and_a_dead_one_lo
     assert (job.attempt, shop.mails.totals().finished) == (1, 1)
 
 
+@pytest.mark.parametrize("duration", [10 * SECOND, HOUR])
+def test_time_that_passes_between_two_jobs_lets_none_run_twice(cluster, shop, duration):
+    for item in "abc":
+        shop.order(Order([item]))
+    done = []
+    for job in shop.mails.work():
+        with job:
+            done.append((*job.payload.items, job.attempt, job.is_held))
+        cluster.pass_time(duration)
+    assert sorted(done) == [(item, 1, True) for item in "abc"]
+
+
 def test_after_time_has_passed_a_lease_has_its_usual_length(cluster, shop):
     with shop.locks.hold("report", lease=10 * SECOND):
         cluster.pass_time(DAY)

@@ -8,6 +8,7 @@ import queue
 import threading
 from collections.abc import Callable, Generator
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import Any, Self
 
@@ -19,6 +20,7 @@ from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.remote import LoopCaller, part_for
 from txraft.errors import Stopped, Unavailable
 from txraft.parts.arguments import MAX_DURATION
+from txraft.parts.jobs import working
 from txraft.testing.memory.replica import Replica
 from txraft.typed.calls import encode_call
 
@@ -62,7 +64,7 @@ class Shared:
 
         :param extra: each lease gets so much more time. That replaces all the renewals that this time would need.
         """
-        background, is_done = self._background, threading.Event()
+        background = self._background
         if background is None or not self.leases():
             return
 
@@ -72,11 +74,16 @@ class Shared:
                 background.keeper.renew_all()
             finally:
                 background.extra = timedelta()
-                # After the calls, which are timers, too.
-                background.call_later(0, is_done.set)
 
-        background.call_later(0, renew)
-        is_done.wait()
+        background.run(renew)
+
+    def give_back_prefetched(self) -> None:
+        """Let workers between two jobs give back the next one, as they do after a real moment. Nobody renews it."""
+        if (background := self._background) is None:
+            return
+        for loop in [*working._unfinished]:
+            if loop._keeper is background.keeper and (job := loop._prefetched) is not None:
+                background.run(partial(loop._give_back, job))
 
 
 class _Background(Background):
@@ -86,6 +93,20 @@ class _Background(Background):
         super().__init__("localhost", inf, None, ("", ""), lambda: self._driver.protocol)
         self._replica = replica
         self.extra = timedelta()  # See `Shared.renew_leases`.
+
+    def run(self, function: Callable[[], object]) -> None:
+        """Call a function in the thread. Wait until the calls that it has made have their answers."""
+        is_done = threading.Event()
+
+        def step() -> None:
+            try:
+                function()
+            finally:
+                # After the calls, which are timers, too.
+                self.call_later(0, is_done.set)
+
+        self.call_later(0, step)
+        is_done.wait()
 
     def call(self, method: Method, args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
         args = tuple(min(each + self.extra, MAX_DURATION) if isinstance(each, timedelta) else each for each in args)
