@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import shlex
+import signal
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -328,6 +329,7 @@ def test_the_command_gets_all_words_after_the_first_dashes():
 def test_a_wrong_command_line_says_what_to_write(line, said, capsys):
     with pytest.raises(SystemExit, match="2"):
         raise SystemExit(raftctl.main(shlex.split(line)))
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
     assert said in capsys.readouterr().err
 
 

@@ -167,7 +167,11 @@ def run(options: argparse.Namespace) -> int:
         statuses.append(await locked.run())
         return 0
 
-    is_misconfigured = client_port.run(options, work, screen) == 2
+    try:
+        is_misconfigured = client_port.run(options, work, screen) == 2
+    finally:
+        if not statuses:
+            signal.pthread_sigmask(signal.SIG_SETMASK, inherited.blocked)
     status = statuses[0] if statuses else 2 if is_misconfigured else FAILED
     if status < 0:
         # A shell ends its script after Ctrl-C only if the command has died of the signal.
