@@ -275,6 +275,9 @@ class Attempt:
                 closing.callback(store.close)
                 store.begin_migration(rows, self._file, alive)
             chunks = migrate(migration, old, successor.machine, alive)
+            if (old_store := store_in(old)) is not None and old_store.trouble is not None:
+                # The method has caught it.
+                raise old_store.trouble
             described = b"" if store is None else store.end_migration(alive)
             parts = sorted(successor.digest(_now_and_then(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()

@@ -81,7 +81,7 @@ class Database(Machine):
         return transactions.unless_served(store.execute, sql, parameters)
 
     def metrics(self) -> dict[str, float]:
-        """Return the database's `bytes`, `max_bytes`, and the `file_bytes` of this server's working copy."""
+        """Return the database's `bytes` and `max_bytes`. Outside of a command, also this server's `file_bytes`."""
         return dict(vars(self)["txraft store"].sizes())
 
     def _txraft_new_store(self) -> Store:

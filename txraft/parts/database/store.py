@@ -78,6 +78,8 @@ class Store:
         self._log_at = 0.0
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Store:
+        if self._depth or self._is_migrating:
+            raise DatabaseError("a Database can't be copied in a command or a migration; raise an exception to undo it")
         other = memo[id(self)] = Store(None)
         other._part, other._max_bytes = copy.deepcopy(self._part, memo), self._max_bytes
         if self._connection is not None:
@@ -146,11 +148,15 @@ class Store:
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
+        """For txraft's own statements. Any error in one is trouble, so a query's time limit doesn't apply."""
+        is_query, self._is_query = self._is_query, False
         try:
             yield
         except DatabaseFailed as error:
             self.fail(error)
             raise
+        finally:
+            self._is_query = is_query
 
     # -- statements
 
@@ -292,12 +298,14 @@ class Store:
                 self._note_size(self.connection)
 
     def sizes(self) -> dict[str, float]:
-        """Return the bytes that count for the limit, that limit, and the size of the file."""
+        """Return the bytes that count for the limit, that limit, and outside of a command the size of the file."""
         if self._connection is None or self.trouble is not None:
             return {}
+        _require_stack(CALLBACK_FRAMES)
         with self._guarded():
-            used_bytes = self._count_used(self._connection) * PAGE_BYTES
-        return {"bytes": used_bytes, "max_bytes": self.max_bytes, "file_bytes": self._connection.pages.file.size}
+            sizes: dict[str, float] = {"bytes": self._count_used(self._connection) * PAGE_BYTES}
+        sizes["max_bytes"] = self.max_bytes
+        return sizes if self._depth else sizes | {"file_bytes": self._connection.pages.file.size}
 
     # -- time
 
