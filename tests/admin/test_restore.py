@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
+import tracemalloc
 
 import attrs
 import pytest
@@ -13,13 +14,16 @@ from tests.support.changes import decided, outcome
 from tests.support.snapshot_cases import CHUNKS, encoded, payloads_of
 from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, count_calls, with_each_call_failing
 from tests.support.storage_steps import BACKUP, ME, PATHS, SAVED, WHOLE, NewServer, is_as_before, judge
-from txraft.admin.cli.backup import new_server
+from tests.support.stored import Shop
+from tests.support.typed_log import Log
+from txraft.admin.cli.backup import _check_state, new_server
 from txraft.admin.cli.raftctl import main
 from txraft.core.change import Change
 from txraft.core.membership import Membership
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.interfaces import Identity
 from txraft.kv.store.machine import KeyValueMachine
+from txraft.parts.database import pages
 from txraft.storage import snapshot_file as layout
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, Restoration
@@ -339,6 +343,20 @@ def test_a_backup_that_no_cluster_can_have_is_refused(conf, tmp_path, capsys, ch
     said = refused(capsys, 1, tmp_path / "odd", "--config", conf)
     assert f"{tmp_path}/odd: no server could start from this backup: " in said and why in said
     assert not (tmp_path / "raft-data").exists()
+
+
+def test_the_check_of_a_backup_keeps_no_database_in_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(pages, "MAX_MEMORY_BYTES", 0)
+    log, blank = Log(Shop), Log(Shop).replica
+    log.replica.transactions.run(log.replica.machine.db.execute, "INSERT INTO orders VALUES (1, '', 1, zeroblob(2e7))")
+    (tmp_path / "large").write_bytes(encoded(SAVED, log.replica.snapshot())[0])
+    tracemalloc.start()
+    try:
+        _check_state(str(tmp_path / "large"), blank)
+        assert tracemalloc.get_traced_memory()[1] < 10e6
+    finally:
+        tracemalloc.stop()
+    assert blank.machine.totals() == (0, 1)
 
 
 def test_a_backup_that_the_state_machine_cannot_read_is_refused(conf, tmp_path, capsys):

@@ -34,7 +34,7 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ConfigError, StorageError
-from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.interfaces import IPreparedRestore, IStateMachine, IStateMachinePlugin
 from txraft.seams import Identity, Snapshot
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem, IFileSystem, Syncs, unlink_if_there
@@ -326,17 +326,32 @@ def _check_state(path: str, machine: IStateMachine | None) -> None:
     :raises ValueError: the sessions or the machine's state can't be read.
     """
     with _opened(path) as reader:
-        chunks = [chunk for chunk in iter(reader.next_chunk, None) if machine is not None]
+        chunks = iter(reader.next_chunk, None)
+        if machine is not None:
+            _restore(machine, chunks)
+        for _ in chunks:
+            pass
         sessions = SessionTable()
         for chunk in iter(reader.next_sessions, None):
             sessions.add(chunk)
-    if machine is not None:
-        try:
-            machine.restore(chunks)
-        except Exception as error:
-            # A machine may raise anything.
-            problem = f"the state machine in raft.conf can't read it: {type(error).__name__}: {error}"
-            raise ValueError(f"{problem}. Check `state_machine`") from error
+
+
+def _restore(machine: Any, chunks: Iterator[bytes]) -> None:
+    try:
+        if IPreparedRestore.providedBy(machine):
+            # One chunk at a time, since the rows of a `Database` may not fit into the memory.
+            restoring = machine.restoring()
+            for chunk in chunks:
+                restoring.add(chunk)
+            restoring.finish()
+        else:
+            machine.restore([*chunks])
+    except StorageError:
+        raise
+    except Exception as error:
+        # A machine may raise anything.
+        problem = f"the state machine in raft.conf can't read it: {type(error).__name__}: {error}"
+        raise ValueError(f"{problem}. Check `state_machine`") from error
 
 
 def _opened(path: str) -> contextlib.closing[SnapshotFileReader]:
