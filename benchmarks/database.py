@@ -3,7 +3,7 @@ Measures a `Database` in a real cluster of three servers: python benchmarks/data
 
 `rates` compares writes with those of the same machine on a dict, in alternating rounds. `size` fills the database and
 measures memory, elections, a snapshot, a new member's catch-up and restarts. It needs disk space for about 20 times the
-size, in the current directory.
+size, in the current directory. With a smaller `--row-bytes`, the load and the replay of a log take longer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 from collections.abc import Iterator
+from typing import Any
 
 from servers import Server, cluster, free_ports, launch
 
@@ -27,9 +29,9 @@ from txraft import Machine, command, query
 from txraft.client import AsyncClient, connect
 from txraft.parts import Database
 
-NOTE = "x" * 150
 BATCH = 50
 RAFTCTL = (sys.executable, "-c", "import sys; from txraft.admin.cli.raftctl import main; sys.exit(main())")
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Rows(Machine):
@@ -112,6 +114,12 @@ def raftctl(server: Server, *words: str) -> str:
     return subprocess.run(arguments, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
+def status_of(server: Server) -> dict[str, Any]:
+    """Unlike a start of `raftctl`, this takes no time from the servers."""
+    with DIRECT.open(f"http://127.0.0.1:{server.admin_port}/v1/status", timeout=60) as answer:
+        return json.load(answer)
+
+
 def peak_mib(server: Server) -> float:
     status = pathlib.Path(f"/proc/{server.process.pid}/status").read_text()
     return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
@@ -120,7 +128,7 @@ def peak_mib(server: Server) -> float:
 @contextlib.contextmanager
 def phase(name: str, servers: list[Server]) -> Iterator[None]:
     """Print the time of the body, the elections in it, the longest wait of a steady writer, and the peak memory."""
-    term, waits, is_over = json.loads(raftctl(servers[0], "status", "--json"))["term"], [0.0], threading.Event()
+    term, waits, is_over = status_of(servers[0])["term"], [0.0], threading.Event()
 
     def write() -> None:
         with connect(Rows, addresses(servers), 300) as client:
@@ -137,36 +145,47 @@ def phase(name: str, servers: list[Server]) -> Iterator[None]:
         seconds = time.monotonic() - began
         is_over.set()
     thread.join()
-    elections = json.loads(raftctl(servers[0], "status", "--json"))["term"] - term
+    elections = status_of(servers[0])["term"] - term
     memory = f"{max(map(peak_mib, servers)):.0f} MiB at most"
     print(f"{name}: {seconds:.1f} s, {elections} elections, longest write {max(waits) * 1000:.0f} ms, {memory}")
 
 
-def fill(servers: list[Server], mib: int) -> None:
+def fill(servers: list[Server], mib: int, row_bytes: int) -> None:
     """All rows go through the log. Their customers are spread over the index."""
-    number = 0
+    number, note, began = 0, "x" * row_bytes, time.monotonic()
 
     async def load() -> None:
         nonlocal number
         async with AsyncClient(Rows, addresses(servers), timeout=300) as client:
-            while await client.call(Rows.mib) < mib:
+            shown = 0
+            while (done := await client.call(Rows.mib)) < mib:
+                if done >= shown + 128:
+                    shown += 128
+                    print(f"  {shown} MiB after {time.monotonic() - began:.0f} s")
                 batches = [range(first, first + BATCH) for first in range(number, number + 8 * BATCH, BATCH)]
                 number += 8 * BATCH
-                rows = [[(f"customer {each * 7919 % 100_003}", 20, NOTE) for each in batch] for batch in batches]
+                rows = [[(f"customer {each * 7919 % 100_003}", 20, note) for each in batch] for batch in batches]
                 await asyncio.gather(*(client.call(Rows.load, each) for each in rows))
 
     asyncio.run(load())
-    print(f"{number} rows in {mib} MiB")
+    print(f"{number} rows of {row_bytes} bytes in {mib} MiB")
+
+
+def has_applied(server: Server, index: int) -> bool:
+    if server.process.poll() is not None:
+        raise RuntimeError(f"the server has stopped:\n{(server.directory / 'output').read_text()[-1000:]}")
+    try:
+        return status_of(server)["applied_index"] >= index
+    except OSError:
+        return False
 
 
 def restart(server: Server, is_killed: bool) -> None:
+    index = status_of(server)["applied_index"]
     server.process.kill() if is_killed else server.process.terminate()
     server.process.wait()
     began, server.process = time.monotonic(), launch(server.directory)
-    with connect(Rows, addresses([server]), 300) as client:
-        client.mib()
-    # A client may have gone on to the leader.
-    while (status := json.loads(raftctl(server, "status", "--json")))["applied_index"] < max(1, status["commit_index"]):
+    while not has_applied(server, index):
         time.sleep(0.1)
     how = "kill -9" if is_killed else "a clean stop"
     print(f"restart after {how}: {time.monotonic() - began:.1f} s, {peak_mib(server):.0f} MiB at most")
@@ -185,12 +204,12 @@ def add_member(servers: list[Server]) -> None:
         raftctl(servers[0], "add", f"127.0.0.1:{rpc_port}")
 
 
-def measure_size(mib: int) -> None:
+def measure_size(mib: int, row_bytes: int) -> None:
     with start(Rows) as servers:
         with connect(Rows, addresses(servers), 60) as client:
             client.order("first", 1)
         with phase("the load", servers):
-            fill(servers, mib)
+            fill(servers, mib, row_bytes)
         restart(servers[1], is_killed=True)
         with phase("a snapshot", servers):
             raftctl(servers[0], "snapshot")
@@ -203,10 +222,12 @@ def measure_size(mib: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024, help="size of the database (default: 1024)")
+    parser.add_argument("--row-bytes", type=int, default=900, help="length of each row's text (default: 900)")
     parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for each rate (default: 5)")
     parser.add_argument("--only", choices=["rates", "size"])
     options = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
     if options.only != "size":
         measure_rates(options.rounds)
     if options.only != "rates":
-        measure_size(options.mib)
+        measure_size(options.mib, options.row_bytes)
