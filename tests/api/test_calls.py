@@ -1,6 +1,8 @@
 """Calls, watches, keys and users over HTTP, in a simulated cluster."""
 
 import json
+import sys
+from dataclasses import dataclass
 from datetime import timedelta
 
 import jsonschema
@@ -133,6 +135,25 @@ def test_a_query_string_may_have_a_boolean_as_python_writes_it(bank):
 
 def test_a_url_that_is_not_percent_encoded_gets_advice(bank):
     assert "percent-encoded" in bank.ask("GET", "/call/balance?account=Zoë").json["detail"]
+
+
+@dataclass
+class Ticket:
+    seat: int
+
+    def __post_init__(self):
+        if self.seat < 0:
+            sys.exit("no such seat")
+
+
+class Theatre(Machine):
+    @command
+    def book(self, ticket: Ticket) -> None: ...
+
+
+def test_an_argument_whose_class_exits_is_a_wrong_argument():
+    response = serving(Theatre).ask("POST", "/call/book", {"ticket": {"seat": -1}})
+    assert (response.status, response.json["detail"]) == (400, "ticket: SystemExit: no such seat")
 
 
 def test_a_wrong_argument_is_named_in_a_member(bank):

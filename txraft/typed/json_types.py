@@ -72,7 +72,7 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
         why, _, where = str(error).partition(" - at `")
         why = why.replace("`", "").replace("Expected", "expected", 1)
         raise Mismatch(printable(why), where.rpartition("$")[2].rstrip("`")) from None
-    except Exception as error:
+    except BaseException as error:
         # A `__post_init__` may raise anything.
         raise Mismatch(printable(f"{type(error).__name__}: {error}")) from None
 
