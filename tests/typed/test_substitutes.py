@@ -15,7 +15,7 @@ import pytest
 
 from txraft import Machine, query
 from txraft.errors import ConfigError
-from txraft.parts import Coordinator
+from txraft.parts import Coordinator, Jobs
 from txraft.typed.encoding import Codec
 from txraft.typed.plugin import TypedPlugin
 
@@ -60,6 +60,7 @@ def shop(kind, **members):
     ("kind", "members", "advice"),
     [
         (dict[str, list[Model]], {}, "Shop.a: values of the type Model can't be encoded; use a dataclass with the"),
+        (Jobs[Model], {}, "Shop.a: values of the type Model can't be encoded; use a dataclass"),
         (pydantic.HttpUrl | None, {}, "use a plain type, such as str"),
         (collections.defaultdict[str, int], {}, "use dict, with `get` or `setdefault`"),
         (collections.deque[int], {}, "use list"),

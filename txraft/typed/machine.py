@@ -362,7 +362,14 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
     vars(made).update(msgspec.structs.asdict(state_type(machine, is_part)()))
     for name, kind in _checked_parts(machine).items():
         initial = getattr(type(made), name).txraft_initial
-        part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
+        try:
+            part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
+        except TypeError as error:
+            # For a wrong type argument, as in `Jobs[Path]`, the part's private attribute would tell the user nothing.
+            place, _, why = str(error).partition(": ")
+            if not (is_txrafts(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
+                raise
+            raise TypeError(f"{type(made).__name__}.{name}: {why}") from None
         for each in OF_ENTRY:
             vars(part).pop(each, None)
         vars(part)[_OWNER] = made
