@@ -262,6 +262,8 @@ def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
         return False
     for _ in range(depth + 1):
         inner = [each for each in level if isinstance(each, list | tuple | dict)]
+        if not inner:
+            return False
         level = [item for each in inner for item in each]
         level += [item for each in inner if isinstance(each, dict) for item in each.values()]
     return bool(level)
