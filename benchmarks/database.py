@@ -138,6 +138,7 @@ def phase(name: str, servers: list[Server]) -> Iterator[None]:
                 waits.append(time.monotonic() - began)
 
     thread, began = threading.Thread(target=write, daemon=True), time.monotonic()
+    cpu_s = -sum(server.cpu_s for server in servers)
     thread.start()
     try:
         yield
@@ -147,7 +148,9 @@ def phase(name: str, servers: list[Server]) -> Iterator[None]:
     thread.join()
     elections = status_of(servers[0])["term"] - term
     memory = f"{max(map(peak_mib, servers)):.0f} MiB at most"
-    print(f"{name}: {seconds:.1f} s, {elections} elections, longest write {max(waits) * 1000:.0f} ms, {memory}")
+    cpu_s += sum(server.cpu_s for server in servers)
+    took = f"{seconds:.1f} s ({cpu_s:.1f} s of CPU in all servers, without their children)"
+    print(f"{name}: {took}, {elections} elections, longest write {max(waits) * 1000:.0f} ms, {memory}")
 
 
 def fill(servers: list[Server], mib: int, row_bytes: int) -> None:
@@ -188,7 +191,8 @@ def restart(server: Server, is_killed: bool) -> None:
     while not has_applied(server, index):
         time.sleep(0.1)
     how = "kill -9" if is_killed else "a clean stop"
-    print(f"restart after {how}: {time.monotonic() - began:.1f} s, {peak_mib(server):.0f} MiB at most")
+    took = f"{time.monotonic() - began:.1f} s ({server.cpu_s:.1f} s of CPU)"
+    print(f"restart after {how}: {took}, {peak_mib(server):.0f} MiB at most")
 
 
 def add_member(servers: list[Server]) -> None:
