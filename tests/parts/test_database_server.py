@@ -79,7 +79,7 @@ class Children(TestCase):
             State(self.replica).apply(run)
 
 
-@pytest.mark.parametrize(("machine", "due_bytes"), [(Shop, 64 << 20), (Locks, 1 << 30)])
+@pytest.mark.parametrize(("machine", "due_bytes"), [(Shop, 1 << 20), (Locks, 1 << 30)])
 def test_the_log_does_not_grow_with_a_database(machine, due_bytes):
     store = SimpleNamespace(kept=lambda: [SimpleNamespace(size=1 << 30)])
     settings = NodeSettings(server_id="", snapshot_log_bytes=1 << 20)

@@ -209,7 +209,11 @@ def test_a_typed_state_of_0_3_has_its_objects_its_parts_and_its_sessions(tmp_pat
         with connect(depot.Depot, f"127.0.0.1:{port}") as machine:
             assert machine.containers() == containers_after(parts)
             assert machine.shared() == parts[-1:]
-            assert [machine.locks.token(part, "claim") for part in parts] == [1, 2][: len(parts)]
+            tokens = [machine.locks.token(part, "claim") for part in parts]
+            # A restore gives the holders new tokens, from the time of day in microseconds.
+            first = tokens[0] if source == "backup" else 1
+            assert tokens == [first, first + 1][: len(parts)]
+            assert source != "backup" or 1.7e15 < first < 2**53
             assert [(queue.name, queue.waiting) for queue in machine.mails.overview()] == [("", len(parts))]
             assert [(each.name, each.every.days) for each in machine.schedule.overview()] == [(p, 300) for p in parts]
             for session, amount, outcome in map(SESSIONS.get, parts):

@@ -193,7 +193,7 @@ class Config:
         whole(1, 1000),
         "1",
         "See snapshot_log_bytes. Raise it to write a large state less often. The log then needs more memory and disk "
-        "space.",
+        "space. A machine with a Database ignores it.",
     )
     snapshot_log_limit: int = key(
         whole(2, 1000),

@@ -7,7 +7,6 @@ turn of the reactor, so that nothing is applied between the two.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
@@ -93,7 +92,7 @@ class SnapshotTaker:
         self._image: Any = state.machine if ISnapshotImage.providedBy(state.machine) else None
         self._stream: Any = state.machine if IStreamedSnapshot.providedBy(state.machine) else None
         # The log is in memory. It may be as large as a state that is in memory, too, but not as one on the disk.
-        self._max_log_bytes = getattr(getattr(state.machine, "txraft_files", None), "max_log_bytes", sys.maxsize)
+        self._is_state_on_disk = getattr(state.machine, "txraft_files", None) is not None
         self.holds_state = False
         self._log_bytes = self._repair_bytes = 0
         self._sessions = state.sessions
@@ -144,8 +143,8 @@ class SnapshotTaker:
     def due_bytes(self) -> int:
         """Return how large the log after the newest snapshot must be for the next one."""
         kept = self._store.kept()
-        of_last = self._settings.snapshot_ratio * kept[0].size if kept else 0
-        return max(self._settings.snapshot_log_bytes, min(of_last, self._max_log_bytes))
+        of_last = self._settings.snapshot_ratio * kept[0].size if kept and not self._is_state_on_disk else 0
+        return max(self._settings.snapshot_log_bytes, of_last)
 
     def take(self) -> Deferred[Snapshot]:
         """

@@ -35,9 +35,6 @@ SQL = "sql"
 MAX_BYTES = "sql max_bytes"
 """Keys in `Schema.constants`: the declared text, and the limit. Each object has one, such as `sql table orders`."""
 
-MAX_LOG_BYTES = 64 << 20
-"""The log is in memory, and the rows aren't. So a snapshot is due after this much log, however large the last was."""
-
 _MUTABLE = (
     *(kinds.ListType, kinds.SetType, kinds.DictType, kinds.TypedDictType, kinds.ByteArrayType, kinds.MemoryViewType),
     *(kinds.AnyType, kinds.CustomType),
@@ -307,8 +304,6 @@ class Files:
     :ivar store: that of the class that runs, if it has one.
     :ivar descriptors: see `Store`.
     """
-
-    max_log_bytes = MAX_LOG_BYTES
 
     def __init__(self, descriptors: Collection[int]) -> None:
         self.descriptors = descriptors
