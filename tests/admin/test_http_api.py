@@ -180,9 +180,9 @@ def test_the_openapi_document_describes_exactly_the_endpoints_under_v1():
 
 
 def test_every_reference_in_the_openapi_document_has_a_target():
-    text = json.dumps(document())
-    for reference in text.split('"$ref": "')[1:]:
-        at: object = document()
+    whole = document()
+    for reference in json.dumps(whole).split('"$ref": "')[1:]:
+        at: object = whole
         for part in reference.partition('"')[0].removeprefix("#/").split("/"):
             assert isinstance(at, dict)
             at = at[part]

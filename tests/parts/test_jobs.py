@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import heapq
 import random
 import sys
@@ -230,12 +231,15 @@ def lines_of(work: Callable[[], object]) -> int:
         events.append(event)
         return trace
 
+    # A collection would run the callbacks and finalizers that earlier tests have left.
+    gc.disable()
     before = sys.gettrace()
     sys.settrace(trace)
     try:
         work()
     finally:
         sys.settrace(before)
+        gc.enable()
     return len(events)
 
 
