@@ -1,12 +1,14 @@
 """Which changes of the source the fingerprint notices."""
 
+import ast
+import gc
 import importlib
 import itertools
 import sys
 
 import pytest
 
-from txraft.fingerprint import code_of
+from txraft.fingerprint import code_of, parse
 from txraft.parts import Jobs
 from txraft.parts.coordinator import Coordinator
 
@@ -141,3 +143,15 @@ def test_a_deep_expression_and_a_long_number_have_a_fingerprint(code):
 
 def test_txrafts_own_classes_and_classes_without_a_file_have_none():
     assert code_of(Coordinator) is code_of(Jobs[str]) is code_of(type("Typed", (), {"__module__": "nowhere"})) is None
+
+
+def test_a_source_is_parsed_although_a_collection_would_let_another_parse_begin():
+    def parse_another(phase, info):
+        ast.parse("1")
+
+    gc.callbacks.append(parse_another)
+    try:
+        assert len(parse("x = [[1], [2]]\n" * 2000).body) == 2000
+    finally:
+        gc.callbacks.remove(parse_another)
+    assert gc.isenabled()

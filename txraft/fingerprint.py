@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import hashlib
 import importlib.util
 import os
 import sys
+import threading
 import typing
 import warnings
 from collections.abc import Iterator
@@ -32,6 +34,8 @@ _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
 """Fields of syntax trees that only repeat the context, or how something was written."""
 _WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
+_parsing = threading.Lock()
+
 
 @attrs.frozen
 class Code:
@@ -44,6 +48,23 @@ class Code:
 
     fingerprint: str
     modules: dict[str, str] = attrs.field(eq=False)
+
+
+def parse(source: str | bytes) -> ast.Module:
+    """
+    Do `ast.parse`, also while other threads do.
+
+    Python 3.11 counts a tree's depth in one variable for all threads. A finalizer that a garbage collection runs in the
+    middle lets another thread change it, which gives a `SystemError`. See python/cpython#106905.
+    """
+    with _parsing:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return ast.parse(source)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 @functools.cache
@@ -139,7 +160,7 @@ class _Project:
         source = _read(spec)
         try:
             with warnings.catch_warnings(action="ignore"):
-                tree = ast.parse(source)
+                tree = parse(source)
         except (SyntaxError, ValueError):
             # A compiled module, or one for another Python that is never imported.
             self.hashes[spec.name] = _hash(source)

@@ -120,7 +120,7 @@ def test_a_wiped_server_and_those_that_were_away_elect_no_leader_without_the_ack
     # With these timeouts, they miss the first election.
     start(away, everybody, "min_election_timeout=60000", "max_election_timeout=90000")
     start([wiped, *holders], everybody, "min_election_timeout=3000", "max_election_timeout=4000")
-    wait_until(lambda: all(server.status()["durable_index"] for server in away), "entry 1")
+    wait_until(lambda: all(server.status()["durable_index"] for server in everybody), "entry 1")
     for server in away:
         server.kill()
     write([wiped, *holders])

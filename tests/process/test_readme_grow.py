@@ -119,7 +119,7 @@ def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
     wait_until(lambda: json.loads(machines.do("curl --cacert"))["waiting_for"] == [], "another leads")
     assert machines.do("raftctl why")
     assert re.search(r"(?m)^server +10\.0\.0\.1:29922$", machines.do("raftctl status --server"))
-    assert "state-of-today has everything up to entry" in machines.do("raftctl backup")
+    assert "state-of-today has everything up to entry" in machines.do("raftctl backup state-of-today")
     assert "10.0.0.5:29922 is a new cluster of one server" in machines.do("raftctl restore")
     assert (machines.directory(1) / "new-data" / "raft.state").exists()
     assert "OK apple" in [machines.kv(number, "get fruit") for number in (1, 4)]
@@ -152,7 +152,7 @@ def test_lost_and_moved_servers_come_back(machines: Machines) -> None:
     for number in (1, 2, 9):
         machines.lose(number)
     assert machines.do("raftctl verify").startswith("ok ")
-    assert "term 1 configuration" in machines.do("raftctl log")
+    assert "term 1 configuration" in machines.do("raftctl log raft-data")
     assert "term 1 configuration" in machines.do("log_reader", typed="show\n")
     machines.do("raftctl recover --config", typed="txraft\n")
     machines.start(1)

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
+from txraft.fingerprint import parse
 from txraft.typed.calls import is_command
 from txraft.typed.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.parts import layout_of
@@ -226,7 +227,7 @@ def _parse(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
     # One more line above, so that an indented method can be parsed.
     lines.insert(0, "if True:\n" if lines[0][0].isspace() else "\n")
     try:
-        return lines, ast.parse("".join(lines)), first - 2
+        return lines, parse("".join(lines)), first - 2
     except SyntaxError:
         # Such as a lambda in the middle of a statement.
         return [], ast.Module([], []), 0
