@@ -80,3 +80,15 @@ def test_a_migration_fails_if_it_has_caught_damage_of_the_old_rows(tmp_path):
     log.replica.snapshot()
     log.replica.transactions.store.connection.pages.file.write(bytes(PAGE_BYTES), PAGE_BYTES)
     assert "page 2 is damaged" in log.migrate()
+
+
+def test_a_shared_transaction_ends_before_its_commit_would_take_long(tmp_path, monkeypatch):
+    monkeypatch.setattr(store, "SHARED_ROWS", 20)
+    log = on_disk(tmp_path)
+    pages = log.replica.txraft_files.store.connection.pages
+    sizes = [len(pages)]
+    for _ in range(2):
+        for _ in range(store.SHARED_ROWS // 2):
+            log.call(Notes.add, 1000)
+        sizes.append(len(pages))
+    assert sizes[0] == sizes[1] < sizes[2]

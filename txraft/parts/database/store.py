@@ -31,9 +31,13 @@ SLOW_S = 0.1
 """A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
 
-SHARING = 5000
+SHARED_ROWS = 1000
 SHARED_BYTES = 8 << 20
-"""So many commands share a transaction, unless SQLite needs this much more memory for their old pages."""
+"""
+Commands share a transaction until they have changed so many rows, or SQLite needs this much more memory.
+
+Each row may change a page of each index, and the server is silent while a commit writes these.
+"""
 
 CALLBACK_FRAMES = 16
 """
@@ -68,7 +72,7 @@ class Store:
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
         self._safe_pages = 0  # While the file has fewer, the database is surely within its limit.
-        self._most_sharing = 1
+        self._shared_rows = self._commit_at_rows = 0
         self._depth = self._marked = 0  # The savepoints of the command, and how many of them SQLite knows.
         self._sharing = self._memory_bytes = 0  # The commands in SQLite's transaction, and the memory that ends it.
         self._used_pages = 0  # Before this command. It may be too low if that is within the limit.
@@ -121,7 +125,7 @@ class Store:
             schema.guard_rowids(connection)
             self._has_deferred_keys = schema.has_deferred_keys(connection)
             self._note_size(connection)
-        self._most_sharing = 1 if isinstance(pages.file, MemoryFile) else SHARING
+        self._shared_rows = 0 if isinstance(pages.file, MemoryFile) else SHARED_ROWS
         connection.is_late = self._is_late
 
     def detach(self) -> Pages:
@@ -195,6 +199,7 @@ class Store:
         if not (self._sharing or self._marked):
             connection.do("BEGIN")
             self._memory_bytes = apsw.memory_used() + SHARED_BYTES
+            self._commit_at_rows = connection.raw.total_changes() + self._shared_rows
         while self._marked < self._depth:
             connection.do("SAVEPOINT s")
             self._marked += 1
@@ -245,7 +250,7 @@ class Store:
         self._marked -= 1
         if not self._marked:
             self._sharing += 1
-            if self._sharing >= self._most_sharing or apsw.memory_used() > self._memory_bytes:
+            if connection.raw.total_changes() >= self._commit_at_rows or apsw.memory_used() > self._memory_bytes:
                 self._end(connection, "COMMIT")
 
     def _end(self, connection: Connection, how: str) -> None:
