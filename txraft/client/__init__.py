@@ -5,6 +5,7 @@ Clients of typed state machines.
 - `aio`: `AsyncClient`, for asyncio.
 - `deferred`: `DeferredClient`, for Twisted.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
+- `signatures`: what type checkers know of their methods.
 - `protocol`: what they have in common, without I/O. `wire` has its messages.
 """
 

@@ -8,19 +8,17 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
+from typing import Any, Generic, TypeVar, cast
 
 from txraft.client.blocking import RECEIVE_BYTES, Twins
 from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
+from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
 from txraft.client.threads import HomeLoop
 from txraft.net.client_tls import make_context
-from txraft.typed.machine import Machine
 
 M = TypeVar("M")
-Own = TypeVar("Own", bound=Machine)
-P = ParamSpec("P")
 R = TypeVar("R")
 
 
@@ -70,12 +68,7 @@ class AsyncClient(Generic[M]):
         self._driver.close()
         self._twins.close()
 
-    @overload
-    async def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-    @overload
-    async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
+    @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Carry out a command, or answer a query. Return the method's result, or raise its exception.
@@ -88,14 +81,7 @@ class AsyncClient(Generic[M]):
         result: R = result_of(method, await self._outcome(method, args, kwargs))
         return result
 
-    @overload
-    def watch(
-        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]: ...
-
-    @overload
-    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
-
+    @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed.
@@ -115,12 +101,7 @@ class AsyncClient(Generic[M]):
             # While the caller uses the result, nothing is pending. So a slow caller costs nothing, and may stop here.
             yield cast(R, result)
 
-    @overload
-    def part(self, part: type[Own], /) -> Own: ...
-
-    @overload
-    def part(self, part: Own, /) -> Own: ...
-
+    @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """
         Return an object with the helpers of a part.

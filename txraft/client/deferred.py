@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
+from typing import Any, Generic, TypeVar, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import HostnameEndpoint
@@ -18,12 +18,10 @@ from txraft.client.blocking import Twins
 from txraft.client.driver import Driver, Link, Start, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
+from txraft.client.signatures import AnyClient, TwistedClient, typed_like
 from txraft.net.tcp import tune, why_lost, why_not_connected, write_now
-from txraft.typed.machine import Machine
 
 M = TypeVar("M")
-Own = TypeVar("Own", bound=Machine)
-P = ParamSpec("P")
 R = TypeVar("R")
 
 
@@ -63,12 +61,7 @@ class DeferredClient(Generic[M]):
             # twistd reads a .tac file, and then forks to become a daemon.
             self._driver.pid = None
 
-    @overload
-    def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
-
-    @overload
-    def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
-
+    @typed_like(TwistedClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
         Carry out a command, or answer a query. Fires with the method's result, or fails with its exception.
@@ -81,14 +74,7 @@ class DeferredClient(Generic[M]):
         method = self._driver.methods[method]
         return self._outcome(method, args, kwargs).addCallback(partial(result_of, method))
 
-    @overload
-    def watch(
-        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]: ...
-
-    @overload
-    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
-
+    @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. For coroutines that Twisted runs.
@@ -100,12 +86,7 @@ class DeferredClient(Generic[M]):
             result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
             yield cast(R, result)
 
-    @overload
-    def part(self, part: type[Own], /) -> Own: ...
-
-    @overload
-    def part(self, part: Own, /) -> Own: ...
-
+    @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """Return an object with the helpers of a part. See `txraft.client.AsyncClient.part`."""
         return part_for(self._machine, part, caller_of(self))

@@ -12,7 +12,7 @@ import os
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Self, TypeVar, cast
 
 import attrs
 from twisted.application.service import Service
@@ -26,6 +26,7 @@ from twisted.python.failure import Failure
 from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
 from txraft.client.driver import FORKED
 from txraft.client.remote import part_for
+from txraft.client.signatures import AnyClient, AsyncioClient, TwistedClient, typed_like
 from txraft.client.threads import HomeLoop
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
@@ -41,8 +42,6 @@ from txraft.server.stdlib_log import forward_log
 from txraft.typed.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 
-Own = TypeVar("Own", bound=Machine)
-P = ParamSpec("P")
 R = TypeVar("R")
 Path = str | os.PathLike[str]
 Served = type[Machine] | IStateMachinePlugin
@@ -212,12 +211,7 @@ class RaftService(Service):
         if server is not None:
             server.stopService().chainDeferred(stopped)
 
-    @overload
-    def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
-
-    @overload
-    def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
-
+    @typed_like(TwistedClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
         Carry out a command, or answer a query, whichever server leads. Fires with the method's result, or fails with
@@ -233,12 +227,7 @@ class RaftService(Service):
         self._require_own_process()
         return self._client.call(method, *args, **kwargs)
 
-    @overload
-    def call_blocking(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-    @overload
-    def call_blocking(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
+    @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Do the same as `call` from another thread than the reactor's. Return the result, or raise the exception.
@@ -251,14 +240,7 @@ class RaftService(Service):
         call: Any = partial(self.call, method, *args, **kwargs)
         return cast(R, blockingCallFromThread(self._reactor, call))
 
-    @overload
-    def watch(
-        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]: ...
-
-    @overload
-    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
-
+    @typed_like(AnyClient.watch)
     def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. For coroutines that Twisted runs.
@@ -269,12 +251,7 @@ class RaftService(Service):
         """
         return self._running_client().watch(method, *args, **kwargs)
 
-    @overload
-    def part(self, part: type[Own], /) -> Own: ...
-
-    @overload
-    def part(self, part: Own, /) -> Own: ...
-
+    @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """
         Return an object with the helpers of a part, which works until this server stops.
@@ -413,22 +390,12 @@ class AsyncServer:
             raise Stopped("another worker of this program runs the server; use `call` or `watch`")
         return self._service.node
 
-    @overload
-    async def call(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-    @overload
-    async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
+    @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
         return await self._at_home().run(_outcome_of, partial(self._service.call, method, *args, **kwargs))
 
-    @overload
-    def call_blocking(self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
-    @overload
-    def call_blocking(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-
+    @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
         Do the same as `call` from another thread, such as that of a `def` endpoint, and wait for the result.
@@ -438,14 +405,7 @@ class AsyncServer:
         result: R = self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
         return result
 
-    @overload
-    def watch(
-        self, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> AsyncGenerator[R, None]: ...
-
-    @overload
-    def watch(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
-
+    @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
         Yield the result of a query now, and again whenever it has changed. Fails with `Stopped` like `call`.
@@ -456,12 +416,7 @@ class AsyncServer:
         while True:
             yield await self._at_home().run(_outcome_of, lambda: Deferred.fromCoroutine(_next_of(results)))
 
-    @overload
-    def part(self, part: type[Own], /) -> Own: ...
-
-    @overload
-    def part(self, part: Own, /) -> Own: ...
-
+    @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """See `RaftService.part`."""
         caller, home = caller_of(self._service._running_client()), self._at_home()

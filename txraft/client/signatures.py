@@ -1,0 +1,74 @@
+"""
+What type checkers know of `call`, `call_blocking`, `watch` and `part`, for all clients and embedded servers.
+
+Each has two overloads, because `Bank.deposit` still has its `self` and `Shop.mails.put` doesn't. Python's types can't
+take `Deferred` or `Coroutine` as a parameter, so `call` stands here once for each kind of result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
+
+from txraft.typed.machine import Machine
+
+if TYPE_CHECKING:
+    from twisted.internet.defer import Deferred
+
+F = TypeVar("F")
+Own = TypeVar("Own", bound=Machine)
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def typed_like(signature: F) -> Callable[[Callable[..., Any]], F]:
+    """Return a decorator that gives a method the overloads of one below. At run time, it changes nothing."""
+    return lambda method: cast(F, method)
+
+
+class AnyClient(Protocol):
+    """What is the same for asyncio and Twisted."""
+
+    @overload
+    def call_blocking(
+        self: Any, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+
+    @overload
+    def call_blocking(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    def watch(
+        self: Any, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def watch(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R, None]: ...
+
+    @overload
+    def part(self: Any, part: type[Own], /) -> Own: ...
+
+    @overload
+    def part(self: Any, part: Own, /) -> Own: ...
+
+
+class AsyncioClient(Protocol):
+    """A client whose calls are coroutines."""
+
+    @overload
+    async def call(self: Any, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def call(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+class TwistedClient(Protocol):
+    """A client whose calls return Deferreds."""
+
+    @overload
+    def call(
+        self: Any, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Deferred[R]: ...
+
+    @overload
+    def call(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[R]: ...
