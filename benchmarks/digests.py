@@ -10,7 +10,7 @@ from itertools import pairwise
 from txraft import Machine, command
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.digests import INLINE_VALUES
+from txraft.node.replicas.digests import INLINE_VALUES
 from txraft.typed.state_machine import TypedStateMachine
 
 

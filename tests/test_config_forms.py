@@ -12,7 +12,7 @@ from txraft.config import report
 from txraft.config.embedded import as_overrides
 from txraft.config.keys import KEYS
 from txraft.config.reading import NotInDns, load_config, parse_config
-from txraft.config.values import PATH
+from txraft.config_values import PATH
 from txraft.kv.options import OPTIONS, parse_options
 
 THREE = ("127.0.0.1:29922", "127.0.0.2:29922", "127.0.0.3:29922")

@@ -11,6 +11,8 @@ from collections.abc import Iterator
 
 from twisted.trial.unittest import SynchronousTestCase
 
+import txraft
+
 ROOT = pathlib.Path(__file__).parents[1]
 
 # Part of txraft -> what of txraft it may import beside itself. The longest name that fits a module counts.
@@ -33,15 +35,17 @@ RULES = {
     "errors formats seams util",
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors fingerprint interfaces seams sessions util",
-    "node.forking": "errors",
+    "node.snapshots.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
-    "frontend": "config.values core.levels errors interfaces net.addresses net.tcp node sessions",
+    "config_values": "errors net.addresses",
+    "frontend": "config_values core.levels errors interfaces net.addresses net.tcp node sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
-    "typed.machine typed.narrowing typed.parts",
+    "typed.machine typed.narrowing typed.parts typed.wire",
     "typed": "core.levels errors fingerprint interfaces",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
-    "typed.port": "client.wire errors frontend sessions.table typed.versions",
+    "typed.port": "errors frontend sessions.table typed.versions typed.wire",
+    "typed.wire": "errors formats.framing",
     "api": "errors frontend net.origins sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
@@ -49,14 +53,14 @@ RULES = {
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.hooks",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
-    "config": "core.machine_id errors frontend interfaces net.addresses typed util",
+    "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
-    "admin": "__version__ compat config core errors interfaces kv.options monitoring net node parts seams sessions "
-    "storage testing typed util",
+    "admin": "__version__ compat config config_values core errors interfaces kv.options monitoring net node parts "
+    "seams sessions storage testing typed util",
     "admin.cli.client_port": "admin client errors net.addresses typed",
-    "server": "__version__ admin client compat config errors frontend interfaces seams monitoring net node storage "
-    "typed util",
-    "server.fit": "core.log errors fingerprint interfaces node.deployment_texts server.plan sessions storage typed",
+    "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
+    "node storage typed util",
+    "server.fit": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions storage typed",
     "server.tap": "__version__ config errors server storage.writer util",
     "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
@@ -95,6 +99,13 @@ def imported(tree: ast.AST) -> Iterator[str]:
 
 def is_within(name: str, package: str) -> bool:
     return name == package or name.startswith(f"{package}.")
+
+
+def package_of(path: str) -> str:
+    """The package right below txraft that defines `path`: "typed" for txraft.typed.wire, and for txraft.Machine."""
+    name = path.split(".")[1]
+    home = getattr(getattr(txraft, name, None), "__module__", None)
+    return home.split(".")[1] if home else name
 
 
 def wrong_imports(module: str, tree: ast.AST) -> list[str]:
@@ -149,7 +160,18 @@ class ImportTests(SynchronousTestCase):
             for name, tree in trees.items()
         }
         order = list(graphlib.TopologicalSorter(needs).static_order())
-        self.assertGreater(order.index("txraft.node.node"), order.index("txraft.node.forwarding"))
+        self.assertGreater(order.index("txraft.node.node"), order.index("txraft.node.requests.forwarding"))
+
+    def test_the_packages_import_each_other_in_no_circle(self) -> None:
+        """Imports inside functions count, too. `txraft` itself only gathers names: each counts for its own package."""
+        needs: dict[str, set[str]] = {}
+        for name, tree, _ in modules():
+            if name.startswith("txraft."):
+                used = {package_of(found) for found in imported(tree) if found.startswith("txraft.")}
+                needs.setdefault(package_of(name), set()).update(used - {package_of(name)})
+        order = list(graphlib.TopologicalSorter(needs).static_order())
+        self.assertGreater(order.index("client"), order.index("typed"))
+        self.assertGreater(order.index("config"), order.index("frontend"))
 
     def test_a_module_that_this_test_does_not_know_is_refused(self) -> None:
         unknown = [
@@ -222,7 +244,7 @@ class SelfTests(SynchronousTestCase):
             ("txraft.net.peers", "from txraft.storage import wal", ["txraft.storage.wal"]),
             ("txraft.storage.wal", "def f():\n import txraft.node", ["txraft.node"]),
             ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
-            ("txraft.kv.server.info", "import txraft.node.memory", ["txraft.node.memory"]),
+            ("txraft.kv.server.info", "import txraft.node.diagnosis.memory", ["txraft.node.diagnosis.memory"]),
             ("txraft.typed.port", "from txraft.node import Session", ["txraft.node.Session"]),
             ("txraft.storage.wal", "from txraft.core.log import Log", []),
         ]

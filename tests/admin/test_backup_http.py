@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from tests.support.changes import outcome
 from tests.support.http import Admin, Exchange, follower_of, started
 from txraft.admin.http.service import PIECE_BYTES, STALL_S
-from txraft.node.snapshots import APPLIED_WITHIN_S
+from txraft.node.snapshots.keeper import APPLIED_WITHIN_S
 from txraft.storage.snapshot_file import Decoder
 
 TOKEN = b"0123456789abcdef-secret"

@@ -10,7 +10,6 @@ from tests.support.http import Admin
 from tests.support.stored import Shop
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
-from txraft.client.wire import Command
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database.operators import repair_entry
@@ -19,6 +18,7 @@ from txraft.typed.calls import encode_call
 from txraft.typed.parts import layout_of
 from txraft.typed.port import _entries
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.wire import Command
 
 
 class Site:

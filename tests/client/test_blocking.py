@@ -22,9 +22,9 @@ from txraft import Machine, command
 from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.protocol import Ready
-from txraft.client.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
 from txraft.errors import CommandTooLarge, Unavailable
 from txraft.typed.calls import encode_result, signature_of
+from txraft.typed.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
 
 MAX_COMMAND_BYTES = 1000
 LONG = "x" * MAX_COMMAND_BYTES

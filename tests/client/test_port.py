@@ -12,7 +12,26 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
-from txraft.client.wire import (
+from txraft.errors import (
+    AnswerNotKept,
+    CommandTooLarge,
+    DiskFull,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    SessionExpired,
+    Stopped,
+)
+from txraft.formats.framing import Splitter, frame
+from txraft.frontend import Host
+from txraft.frontend.connection import UNREAD_S
+from txraft.frontend.logins import Logins
+from txraft.node import Session
+from txraft.node.diagnosis.meters import Meters
+from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
+from txraft.typed import port
+from txraft.typed.port import HELLO_S, listen
+from txraft.typed.wire import (
     MAX_PENDING,
     MAX_WATCHES,
     VERSION,
@@ -35,25 +54,6 @@ from txraft.client.wire import (
     encode,
     encode_all,
 )
-from txraft.errors import (
-    AnswerNotKept,
-    CommandTooLarge,
-    DiskFull,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-    SessionExpired,
-    Stopped,
-)
-from txraft.formats.framing import Splitter, frame
-from txraft.frontend import Host
-from txraft.frontend.connection import UNREAD_S
-from txraft.frontend.logins import Logins
-from txraft.node import Session
-from txraft.node.meters import Meters
-from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
-from txraft.typed import port
-from txraft.typed.port import HELLO_S, listen
 
 SESSION = "7-0000abcd"
 

@@ -10,7 +10,8 @@ import pytest
 
 from tests.support.clients import Client
 from txraft.client.protocol import CHECK_S, CONNECT_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
-from txraft.client.wire import (
+from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
+from txraft.typed.wire import (
     MAX_PENDING,
     VERSION,
     Forget,
@@ -22,7 +23,6 @@ from txraft.client.wire import (
     Unchanged,
     Watch,
 )
-from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
 
 
 def test_a_command_is_sent_in_a_session_and_returns_the_result() -> None:

@@ -71,7 +71,7 @@ def test_info_counts_requests_and_connections(client: Client) -> None:
 
 
 def test_info_tells_the_memory_on_systems_without_linux_files(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("txraft.node.memory._read", lambda path: "")
+    monkeypatch.setattr("txraft.node.diagnosis.memory._read", lambda path: "")
     assert int(client.ask("INFO", "memory").partition(b"used_memory:")[2].split()[0]) > 1 << 20
 
 

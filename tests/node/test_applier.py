@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 
 from txraft.core.log import EntryKind, EntryRun, Log
 from txraft.errors import MachineError
-from txraft.node.pending import Proposals
+from txraft.node.requests.pending import Proposals
 from txraft.node.state import Applier, State
 from txraft.sessions.table import NewCommands, Opening, SessionCommand, SessionTable
 from txraft.testing.workloads.recording import RecordingMachine

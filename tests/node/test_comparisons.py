@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.node.comparison_status import alarm_of, describe_findings
+from txraft.node.replicas.status import alarm_of, describe_findings
 from txraft.sessions.comparisons import Check, ComparisonTable, Point, Rebuild, Report, encode
 from txraft.sessions.table import SessionTable
 

@@ -7,7 +7,7 @@ from twisted.internet.defer import succeed
 from zope.interface import implementer
 
 from txraft.interfaces import IComparedMachine
-from txraft.node.digests import INLINE_BYTES, INLINE_VALUES, MAX_PARTS, Digester
+from txraft.node.replicas.digests import INLINE_BYTES, INLINE_VALUES, MAX_PARTS, Digester
 from txraft.node.state import State
 
 

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from tests.support.core_text import make_server
 from txraft.errors import DiskFull, NoSpace
 from txraft.node import RaftNode
-from txraft.node.disk_room import DiskRoom
+from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.storage.state_file import StateFile
 from txraft.testing.world.cluster import Cluster
 

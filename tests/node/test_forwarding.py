@@ -11,8 +11,8 @@ from txraft.core.log import EntryKind
 from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
 from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node import RaftNode
-from txraft.node.forwarding import WINDOW, Inbox, Outbox
-from txraft.node.pending import Batch
+from txraft.node.requests.forwarding import WINDOW, Inbox, Outbox
+from txraft.node.requests.pending import Batch
 from txraft.testing.world.cluster import Cluster
 
 RUNS = [(EntryKind.COMMAND, [b"x"])]

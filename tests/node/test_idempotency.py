@@ -13,7 +13,7 @@ from tests.support.simulated_deployments import SELL, World, show_code
 from tests.support.tills import capped
 from txraft.core.levels import Level
 from txraft.errors import AnswerNotKept, NotAllowed, NotLeader, OutcomeUnknown, Refusal, UpgradePending
-from txraft.node.session import repeat_if_unknown
+from txraft.node.requests.session import repeat_if_unknown
 from txraft.sessions import idempotency
 from txraft.sessions.idempotency import KeyedCommand, KeyReused, TooManyKeys, hash_of
 from txraft.sessions.table import SessionTable, decode_entry

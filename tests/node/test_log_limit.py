@@ -15,8 +15,8 @@ from txraft.core.raft import Raft
 from txraft.errors import Overloaded
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.snapshot_taking import URGENT_RETRY_S
-from txraft.node.snapshots import LogGrowth
+from txraft.node.snapshots.keeper import LogGrowth
+from txraft.node.snapshots.taking import URGENT_RETRY_S
 from txraft.testing.world.cluster import Cluster
 
 LOG_BYTES = 1000
@@ -92,7 +92,7 @@ def said_of_growth(case: SynchronousTestCase) -> list[str]:
     said: list[str] = []
 
     def observe(event: Any) -> None:
-        if "txraft.node.snapshots" in event["log_namespace"]:
+        if "txraft.node.snapshots.keeper" in event["log_namespace"]:
             said.append(str(formatEvent(event)))
 
     globalLogPublisher.addObserver(observe)

@@ -19,7 +19,7 @@ from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.errors import ChangeRefused
 from txraft.monitoring.monitor import Monitor
-from txraft.node import migrations
+from txraft.node.deployments import migrations
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.plugin import TypedPlugin

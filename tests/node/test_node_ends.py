@@ -15,7 +15,7 @@ from txraft.core.log import LogSlice
 from txraft.core.messages import AppendEntries
 from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Stopped, StorageError
 from txraft.node import RaftNode
-from txraft.node.status import Phase
+from txraft.node.diagnosis.status import Phase
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.network import SimulatedTransport

@@ -15,7 +15,7 @@ from txraft.core.raft import Raft
 from txraft.errors import OutcomeUnknown, SnapshotRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
-from txraft.node.snapshot_transfer import SAID_AGAIN_S
+from txraft.node.snapshots.transfer import SAID_AGAIN_S
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 

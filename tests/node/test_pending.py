@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import NotLeader, OutcomeUnknown
-from txraft.node.pending import GATHER_TURNS, LARGE_BATCH, OnlyHere, Proposals, Reads
+from txraft.node.requests.pending import GATHER_TURNS, LARGE_BATCH, OnlyHere, Proposals, Reads
 from txraft.testing.world.cluster import Cluster
 
 

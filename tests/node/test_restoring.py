@@ -241,7 +241,7 @@ def test_the_stall_of_a_restore_is_logged_and_in_the_status():
         assert sentence.startswith("The state machine is being restored from the snapshot at entry ")
         leader = cluster.elect()
     assert round(leader.status().snapshots.restore_stall_s or 0, 3) == 0.5
-    said = [formatEvent(event) for event in events if "txraft.node.snapshots" in str(event.get("log_namespace"))]
+    said = [formatEvent(event) for event in events if "txraft.node.snapshots.keeper" in str(event.get("log_namespace"))]
     assert said == [
         "restoring the state machine took 0.50 s, in which this server did nothing else; see IPreparedRestore"
     ]

@@ -9,7 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 
 from txraft.errors import NotLeader
-from txraft.node.watches import CONFIRM_S, REST, SLICE_S, Watches
+from txraft.node.requests.watches import CONFIRM_S, REST, SLICE_S, Watches
 
 
 class Server:

@@ -16,7 +16,7 @@ from tests.support.stored import Shop
 from txraft.core.log import EntryKind
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshot_taking import SnapshotTaker
+from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State
 from txraft.parts import Locks
 from txraft.parts.database.pages import PAGE_BYTES

@@ -25,10 +25,11 @@ import pytest
 import redis
 
 from tests.support.processes import RAFTCTL, TWISTD, ask, connected, free_ports, run, started, terminate, wait_until
-from txraft.client import connect, wire
+from txraft.client import connect
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.typed import wire
 from txraft.typed.calls import encode_call
 
 pytestmark = pytest.mark.process

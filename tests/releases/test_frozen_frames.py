@@ -10,12 +10,12 @@ import pytest
 from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
 from txraft._proto import raft_pb2
-from txraft.client import wire
 from txraft.core.log import LogSlice
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
 from txraft.sessions import comparisons
+from txraft.typed import wire
 
 FRAMES = {
     path.parent.name: {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}

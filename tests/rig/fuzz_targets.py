@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from txraft import Machine, command, query
-from txraft.client import wire
 from txraft.errors import ProtocolError
 from txraft.formats.framing import frame
 from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline
@@ -26,6 +25,7 @@ from txraft.kv.store.entries import pack_max_steps
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
 from txraft.kv.store.versions import VERSION
+from txraft.typed import wire
 from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import UPGRADE

@@ -6,7 +6,8 @@ import random
 from typing import Any
 
 from txraft.client.protocol import ClientProtocol
-from txraft.client.wire import (
+from txraft.formats.framing import Splitter
+from txraft.typed.wire import (
     VERSION,
     Command,
     Hello,
@@ -21,7 +22,6 @@ from txraft.client.wire import (
     Welcome,
     encode,
 )
-from txraft.formats.framing import Splitter
 
 
 class Client:

@@ -12,11 +12,11 @@ from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.client_port import PortClient
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import AdminClient, Asker
-from txraft.client.wire import digest
 from txraft.parts import Coordinator
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.wire import digest
 
 ESCAPES = "\x1b[2J<b>\n"
 

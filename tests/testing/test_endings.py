@@ -51,7 +51,7 @@ def test_a_leader_may_transfer_its_leadership_before_it_notices_that_its_disk_ha
 
 @pytest.mark.long
 def test_a_server_that_never_notices_room_is_found_although_another_one_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("txraft.node.disk_room.RETRY_S", 1000.0)
+    monkeypatch.setattr("txraft.node.diagnosis.disk_space.RETRY_S", 1000.0)
     assert "InvariantBroken: a server did not find room for commands in time" in failures(FULL_LEADER)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from txraft.core.errors import InvariantBroken
 from txraft.interfaces import Snapshot
-from txraft.node.snapshot_transfer import Incoming
+from txraft.node.snapshots.transfer import Incoming
 from txraft.testing.faults.kinds import SNAPSHOTS
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk

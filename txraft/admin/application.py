@@ -21,7 +21,7 @@ from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
-from txraft.node.forking import IForker
+from txraft.node.snapshots.forking import IForker
 
 if TYPE_CHECKING:
     from txraft.typed.description import MethodInfo

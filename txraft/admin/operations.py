@@ -31,10 +31,10 @@ from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, RaftNode
-from txraft.node.comparison_status import ComparisonStatus, alarm_of
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
-from txraft.node.forking import IForker
-from txraft.node.snapshots import HeldSnapshot
+from txraft.node.replicas.status import ComparisonStatus, alarm_of
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange

@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any, Protocol, cast
 
 from txraft.client.protocol import ClientProtocol
-from txraft.client.wire import digest
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
 from txraft.typed.machine import name_parts
 from txraft.typed.narrowing import narrow
 from txraft.typed.parts import layout_of, original
+from txraft.typed.wire import digest
 
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
 

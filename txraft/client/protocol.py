@@ -23,7 +23,18 @@ from math import inf
 import attrs
 import msgspec
 
-from txraft.client.wire import (
+from txraft.errors import (
+    AnswerNotKept,
+    CommandTooLarge,
+    NotAllowed,
+    OutcomeUnknown,
+    ProtocolError,
+    Refusal,
+    SessionExpired,
+    Unavailable,
+)
+from txraft.net.addresses import format_address, parse_address
+from txraft.typed.wire import (
     DEFAULT_PORT,
     JOINABLE,
     MAX_JOINED_BYTES,
@@ -50,17 +61,6 @@ from txraft.client.wire import (
     encode,
     encode_all,
 )
-from txraft.errors import (
-    AnswerNotKept,
-    CommandTooLarge,
-    NotAllowed,
-    OutcomeUnknown,
-    ProtocolError,
-    Refusal,
-    SessionExpired,
-    Unavailable,
-)
-from txraft.net.addresses import format_address, parse_address
 
 TIMEOUT_S = 30.0
 """How long a call may take, unless the user says otherwise."""

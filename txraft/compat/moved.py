@@ -9,38 +9,40 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _MOVES = {
-    ("txraft", "txraft.server"): (
-        "tap embedding processes signals open_files logs stdlib_log plain_ports renewal supervision"
-    ),
-    ("txraft", "txraft.sessions"): "results users passwords comparisons",
+    ("txraft", "txraft.server"): "tap embedding signals open_files",
+    ("txraft", "txraft.sessions"): "results users passwords",
     ("txraft", "txraft.formats"): "codec framing",
-    ("txraft", "txraft.compat"): "defaults renamed",
-    ("txraft", "txraft.util"): "clock histogram text watched",
+    ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): (
-        "upgrades>peer_versions timer>machine_timers timing>why peer_disks>identity slow_leader>leadership"
+        "upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership"
     ),
+    ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
+    ("txraft.node", "txraft.node.snapshots"): "forking snapshot_taking>taking snapshot_transfer>transfer",
+    ("txraft.node", "txraft.node.replicas"): "comparison_status>status digests rebuilding",
+    ("txraft.node", "txraft.node.diagnosis"): (
+        "disk_room>disk_space log_lines memory meters reason replay_watch status why timing>why"
+    ),
+    ("txraft.client", "txraft.typed"): "wire",
+    ("txraft.config", "txraft"): "values>config_values",
     ("txraft.parts", "txraft.parts.jobs"): "working",
     ("txraft.parts", "txraft.parts.locks"): "holding",
     ("txraft.parts", "txraft.parts.schedule"): "cron",
     ("txraft.kv", "txraft.kv.store"): (
-        "access budget calls capacity commands containers costs deadlines decimals digest expiry fields>entries "
-        "garbage glob hashes interpreter lua_states machine metering objects resp sandbox scripts sets snapshots "
-        "sorted_sets strings values versions"
+        "access calls commands deadlines decimals expiry fields>entries glob hashes machine objects resp sandbox "
+        "scripts sets snapshots sorted_sets strings values"
     ),
-    ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions upkeep",
+    ("txraft.kv", "txraft.kv.server"): "connection notifications server_info>info service transactions",
     ("txraft.testing", "txraft.testing.world"): (
         "clock cluster disk disk_files>disk forker>server network server transfers writer"
     ),
-    ("txraft.testing", "txraft.testing.faults"): (
-        "damage forgeries snapshot_faults>kinds rollbacks>kinds schedule profiles"
-    ),
+    ("txraft.testing", "txraft.testing.faults"): ("damage forgeries snapshot_faults>kinds schedule profiles"),
     ("txraft.testing", "txraft.testing.workloads"): (
         "workload registers leases>registers session_clients machines recording operators"
     ),
     ("txraft.testing", "txraft.testing.checks"): (
-        "arrivals>endings endings forgetting>compaction founding>bootstrap history linearizability models replays "
-        "machine_truth history_truth>machine_truth open_requests replicas snapshot_truth partial_truth>snapshot_truth "
+        "arrivals>endings endings forgetting>compaction history linearizability models replays "
+        "machine_truth open_requests replicas snapshot_truth partial_truth>snapshot_truth "
         "store_truth segment_truth>store_truth session_truth>store_truth time_truth"
     ),
     ("txraft.testing.coverage", "txraft.testing.coverage"): "changes>situations snapshots>situations",

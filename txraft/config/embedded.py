@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import load_config
 from txraft.config.sources import from_file
-from txraft.config.values import PATH, in_quotes
+from txraft.config_values import PATH, in_quotes
 
 FILE = "embedded.conf"
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
-from txraft.config.values import (
+from txraft.config_values import (
     ADDRESS,
     ADDRESS_LIST,
     FINGERPRINT,

@@ -17,7 +17,7 @@ from twisted.plugin import getPlugins
 from zope.interface import implementer
 
 from txraft.config.keys import KEYS
-from txraft.config.values import Key, Kind
+from txraft.config_values import Key, Kind
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin

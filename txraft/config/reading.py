@@ -1,7 +1,7 @@
 """
 Makes a `Config` from raft.conf, the environment and `--set`: the value of each key, and the rules between keys.
 
-`txraft.config.sources` finds the settings, and `txraft.config.values` reads their values.
+`txraft.config.sources` finds the settings, and `txraft.config_values` reads their values.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import attrs
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides, plain_name
-from txraft.config.values import PATH, Key, NotInDns, show_size, unknown_key
+from txraft.config_values import PATH, Key, NotInDns, show_size, unknown_key
 from txraft.errors import ConfigError
 from txraft.net.addresses import (
     UnknownName,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from txraft.config.keys import KEYS
 from txraft.config.plugins import declared_keys, find_state_machine
-from txraft.config.values import Key
+from txraft.config_values import Key
 
 SHIPPED = {"servers": "127.0.0.1"}
 """The keys that are set in the shipped file. They make a cluster of one server."""

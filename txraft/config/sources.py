@@ -1,7 +1,7 @@
 """
 Where settings come from: the lines of raft.conf, the environment, and `--set`. A later source replaces an earlier one.
 
-This module finds keys and their texts. `txraft.config.values` says what a text means.
+This module finds keys and their texts. `txraft.config_values` says what a text means.
 """
 
 from __future__ import annotations

@@ -176,7 +176,7 @@ class TimeoutNow:
 @dataclass(slots=True)
 class Propose:
     """
-    Ask the leader of `term` to append commands, which are in runs of one kind. See `txraft.node.forwarding`.
+    Ask the leader of `term` to append commands, which are in runs of one kind. See `txraft.node.requests.forwarding`.
 
     `stream` is a random number, and `id` counts the messages of the stream. Without runs, this asks what became of the
     message `id` and of those after it.

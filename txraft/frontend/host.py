@@ -18,9 +18,9 @@ from txraft.frontend.connection import VANISHED_S, Connection, ConnectionFactory
 from txraft.frontend.logins import Logins
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node import NodeStatus, RaftNode
-from txraft.node.memory import peak_bytes, resident_bytes
-from txraft.node.pending import Waiter
-from txraft.node.reason import Check, Reason
+from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
+from txraft.node.diagnosis.reason import Check, Reason
+from txraft.node.requests.pending import Waiter
 
 _DEFAULT_LIMITS = ConnectionLimits()
 

@@ -4,7 +4,7 @@ What a plugin needs to declare its keys in raft.conf: `Key`, and the kinds of va
     keys = {"counter_port": Key(PORT, "8900", "Port for clients.")}
 """
 
-from txraft.config.values import (
+from txraft.config_values import (
     INTERFACE,
     MILLISECONDS,
     PORT,

@@ -22,8 +22,8 @@ from txraft import __version__
 from txraft.monitoring.health import Health
 from txraft.monitoring.verdict import STATES
 from txraft.node import NodeStatus
-from txraft.node.comparison_status import DIFFERS, EQUAL, NOT_CHECKED
-from txraft.node.meters import Meters
+from txraft.node.diagnosis.meters import Meters
+from txraft.node.replicas.status import DIFFERS, EQUAL, NOT_CHECKED
 from txraft.util.histogram import BOUNDS_S, Histogram
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

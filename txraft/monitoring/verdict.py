@@ -13,7 +13,7 @@ import attrs
 
 from txraft.core.membership import Membership
 from txraft.monitoring.reports import Absence, Finding, ServerReport
-from txraft.node.why import count_down, outlook, spare_voters
+from txraft.node.diagnosis.why import count_down, outlook, spare_voters
 
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 

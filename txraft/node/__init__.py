@@ -7,17 +7,17 @@ and results.
 
 from txraft.core.change import Change
 from txraft.core.membership import Membership
-from txraft.node.comparison_status import ComparisonStatus
+from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 from txraft.node.dry_run import ChangePlan, Constitution
-from txraft.node.forking import IForker
 from txraft.node.local_server import Phase
 from txraft.node.node import RaftNode
-from txraft.node.session import Session
+from txraft.node.replicas.status import ComparisonStatus
+from txraft.node.requests.session import Session
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshot_taking import TakingStatus
-from txraft.node.snapshot_transfer import TransferStatus
-from txraft.node.snapshots import SnapshotsStatus
-from txraft.node.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.keeper import SnapshotsStatus
+from txraft.node.snapshots.taking import TakingStatus
+from txraft.node.snapshots.transfer import TransferStatus
 from txraft.sessions.table import SessionCommand
 
 __all__ = [

@@ -50,34 +50,34 @@ from txraft.errors import (
 )
 from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
-from txraft.node.deployments import Deployments
-from txraft.node.disk_room import DiskRoom
+from txraft.node.deployments.migrations import Migrations
+from txraft.node.deployments.rules import Deployments
+from txraft.node.deployments.stopping import Stopping
+from txraft.node.diagnosis.disk_space import DiskRoom
+from txraft.node.diagnosis.log_lines import LogLines
+from txraft.node.diagnosis.meters import Meters
+from txraft.node.diagnosis.reason import Check, Reason
+from txraft.node.diagnosis.status import Inspector, NodeStatus
+from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
-from txraft.node.forking import IForker
-from txraft.node.forwarding import Forwarder
 from txraft.node.identity import Belonging, PeerDisks
-from txraft.node.keyed_commands import KeyedCommands
 from txraft.node.leadership import Succession
 from txraft.node.links import Links
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.log_lines import LogLines
 from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
-from txraft.node.meters import Meters
-from txraft.node.migrations import Migrations
 from txraft.node.peer_versions import Upgrades
-from txraft.node.pending import OnlyHere, Proposals, Reads, Waiter
-from txraft.node.reason import Check, Reason
-from txraft.node.replicas import Replicas
-from txraft.node.session import Repeating, Session, repeat_if_unknown
+from txraft.node.replicas.comparison import Replicas
+from txraft.node.requests.forwarding import Forwarder
+from txraft.node.requests.keyed_commands import KeyedCommands
+from txraft.node.requests.pending import OnlyHere, Proposals, Reads, Waiter
+from txraft.node.requests.session import Repeating, Session, repeat_if_unknown
+from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
-from txraft.node.snapshots import SnapshotKeeper
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import Applier, State
-from txraft.node.status import Inspector, NodeStatus
-from txraft.node.stopping import Stopping
-from txraft.node.watches import Watches
-from txraft.node.why import timing_of
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock

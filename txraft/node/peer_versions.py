@@ -26,7 +26,7 @@ class Upgrades:
 
     :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
         doesn't hold while a new voter catches up.
-    :ivar switching: the machine's `txraft.node.migrations.Switching`; None if it has none.
+    :ivar switching: the machine's `txraft.node.deployments.migrations.Switching`; None if it has none.
     """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:

@@ -28,8 +28,8 @@ from txraft.interfaces import (
     ITimedStateMachine,
     ITimeOfDayMachine,
 )
-from txraft.node.pending import Proposals
-from txraft.node.replay_watch import ReplayWatch
+from txraft.node.diagnosis.replay_watch import ReplayWatch
+from txraft.node.requests.pending import Proposals
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Point
 from txraft.sessions.idempotency import KeyedCommand
@@ -63,7 +63,7 @@ class State:
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
-    :ivar is_foreign: whether other code is active. See `txraft.node.deployments`.
+    :ivar is_foreign: whether other code is active. See `txraft.node.deployments.rules`.
     :ivar doubt_index: the first entry that foreign code has applied since the state was last confirmed; 0: none.
     :ivar is_trusted: neither of the two is the case, so the state may give results.
     """

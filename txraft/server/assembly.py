@@ -36,10 +36,10 @@ from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
 from txraft.node.collector import COUNTING_S, Collector
-from txraft.node.forking import Forker
+from txraft.node.diagnosis.reason import Reason
 from txraft.node.identity import restored_alone
-from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
+from txraft.node.snapshots.forking import Forker
 from txraft.server.machine_files import HoldingForker, MachineFiles, files_of
 from txraft.server.open_files import Peers
 from txraft.server.plain_ports import PlainPorts

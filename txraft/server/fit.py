@@ -6,7 +6,7 @@ from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.fingerprint import Code, code_of
 from txraft.interfaces import IStateMachine
-from txraft.node.deployment_texts import changes
+from txraft.node.deployments.texts import changes
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate, decode
 from txraft.sessions.table import SessionTable

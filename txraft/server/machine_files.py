@@ -13,7 +13,7 @@ from zope.interface import implementer
 
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node import RaftNode
-from txraft.node.forking import Forker, IForker, Job
+from txraft.node.snapshots.forking import Forker, IForker, Job
 
 if TYPE_CHECKING:
     from txraft.typed.stores import Files

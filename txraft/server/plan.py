@@ -13,7 +13,7 @@ from txraft.config.disk import stored_ids
 from txraft.config.keys import Config
 from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
-from txraft.config.values import Key, NotInDns
+from txraft.config_values import Key, NotInDns
 from txraft.errors import CannotStart
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin

@@ -26,8 +26,8 @@ from zope.interface import implementer
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.node.memory import recent_memory_reasons
-from txraft.node.replay_watch import SKIP_ADVICE, ReplayWatch
+from txraft.node.diagnosis.memory import recent_memory_reasons
+from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.server.open_files import LimitedFactory, Peers
 from txraft.server.supervision import notify
 from txraft.util.clock import Periodic

@@ -1,7 +1,7 @@
 """
 The port for clients of typed state machines: one protocol per connection.
 
-`txraft.client.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
+`txraft.typed.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
 result is there. So a slow request delays no other one.
 
 A client repeats what has no answer, in its session. So a connection can be closed at any time, and nothing is lost.
@@ -18,7 +18,21 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
-from txraft.client.wire import (
+from txraft.errors import (
+    AnswerNotKept,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolError,
+    Refusal,
+    SessionExpired,
+    SessionShared,
+    Stopped,
+)
+from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
+from txraft.sessions.table import SessionCommand
+from txraft.typed.versions import UPGRADE
+from txraft.typed.wire import (
     JOINABLE,
     MAX_OVERHEAD_BYTES,
     MAX_PENDING,
@@ -46,20 +60,6 @@ from txraft.client.wire import (
     encode,
     encode_all,
 )
-from txraft.errors import (
-    AnswerNotKept,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-    ProtocolError,
-    Refusal,
-    SessionExpired,
-    SessionShared,
-    Stopped,
-)
-from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
-from txraft.sessions.table import SessionCommand
-from txraft.typed.versions import UPGRADE
 
 HELLO_S = 10
 """How long a client may take to say `Hello`."""

@@ -1,5 +1,6 @@
 """
-The switch from an old class to a new one, as entries of the log. `txraft.node.migrations` decides when to append them.
+The switch from an old class to a new one, as entries of the log. `txraft.node.deployments.migrations` decides when to
+append them.
 
 A `Begin` fixes the state to migrate. Each server then migrates a copy of it, while the old class still answers queries.
 An `End` says whether the copies replace the state. A replay obeys that entry, whatever the method does by then: an
@@ -102,7 +103,7 @@ _results = Codec(tuple[str, str, bytes])
 
 class Switching:
     """
-    The migrations of one replica. See `txraft.node.migrations.Switching` for what the node uses.
+    The migrations of one replica. See `txraft.node.deployments.migrations.Switching` for what the node uses.
 
     :ivar state: the replicated part.
     """
@@ -236,7 +237,7 @@ class Switching:
 
 class Attempt:
     """
-    One server's run of a migration. See `txraft.node.migrations.Attempt`.
+    One server's run of a migration. See `txraft.node.deployments.migrations.Attempt`.
 
     :ivar successor: a replica of the new class. It has the new state when `is_loaded` is true.
     """

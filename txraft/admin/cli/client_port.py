@@ -23,9 +23,9 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.client import PAUSE_S, AdminClient, Answer, ErrorResponse
 from txraft.admin.private_files import read_private
 from txraft.admin.problems import CLIENT_KINDS, KINDS, BadRequest, Problem, Unauthorized, Unreachable
-from txraft.client.wire import DEFAULT_PORT, digest
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, SessionExpired, TxraftError, Unavailable
 from txraft.net.addresses import format_address, parse_address
+from txraft.typed.wire import DEFAULT_PORT, digest
 
 if TYPE_CHECKING:
     from txraft.client.driver import Start

@@ -29,7 +29,7 @@ from txraft.config.keys import KEYS, Config
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
 from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file, from_environment
-from txraft.config.values import expand, parse_path
+from txraft.config_values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.client_tls import has_only_authority

@@ -16,7 +16,7 @@ _EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>\S*)#(?P<l
 _VERDICT = "txraft.monitoring.monitor."
 _LINKS = "txraft.net.connections"
 _LEADERSHIP = "txraft.node.leadership."
-_MIGRATIONS = "txraft.node.migrations"
+_MIGRATIONS = "txraft.node.deployments.migrations"
 _NEW_LEADER = "leader in term "
 _LEVELS = {"warn": "warning: ", "error": "error: ", "critical": "error: "}
 

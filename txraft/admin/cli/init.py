@@ -12,7 +12,7 @@ from txraft.admin.cli import certs
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.config.keys import KEYS
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
-from txraft.config.values import unwrap
+from txraft.config_values import unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_ip_address, is_wildcard, parse_address

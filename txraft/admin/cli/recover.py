@@ -40,7 +40,7 @@ from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
-from txraft.node.log_lines import sentence
+from txraft.node.diagnosis.log_lines import sentence
 from txraft.seams import Identity, Recovered
 from txraft.storage import bar
 from txraft.storage.store import LogStore

@@ -30,7 +30,7 @@ from txraft.admin.http.endpoints import (
 from txraft.admin.operations import Operations
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.health import ClusterHealth
-from txraft.node.snapshots import HeldSnapshot
+from txraft.node.snapshots.keeper import HeldSnapshot
 
 Handle = Callable[[Operations, dict[str, Any]], Any]
 

@@ -20,7 +20,7 @@ from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
-from txraft.node.migrations import without_exception
+from txraft.node.deployments.migrations import without_exception
 from txraft.seams import ISnapshotReader
 
 MAX_BODY_BYTES = 64 * 1024

@@ -17,10 +17,10 @@ from txraft.admin.operations import MAX_PAGE
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.monitor import Event, Sample
 from txraft.monitoring.verdict import Verdict
-from txraft.node.comparison_status import ComparisonStatus
+from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 from txraft.node.dry_run import Constitution
-from txraft.node.snapshot_transfer import TransferStatus
-from txraft.node.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
+from txraft.node.replicas.status import ComparisonStatus
+from txraft.node.snapshots.transfer import TransferStatus
 
 
 def _about(description: str) -> Meta:

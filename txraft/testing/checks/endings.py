@@ -17,10 +17,10 @@ from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
-from txraft.node.comparison_status import EQUAL
 from txraft.node.identity import REDIAL_S
-from txraft.node.replicas import PATIENCE_S
-from txraft.node.snapshot_taking import RETRY_S as SNAPSHOT_RETRY_S
+from txraft.node.replicas.comparison import PATIENCE_S
+from txraft.node.replicas.status import EQUAL
+from txraft.node.snapshots.taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require
 from txraft.testing.checks.snapshot_truth import DIRECTORY

@@ -7,8 +7,8 @@ from twisted.logger import Logger
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.node.diagnosis.why import late_heartbeats
 from txraft.node.local_server import LocalServer
-from txraft.node.why import late_heartbeats
 
 
 class LogLines:

@@ -6,13 +6,14 @@ The log has calls, and not their effects. So an entry means what the code does t
 
 1. A server's state is *unconfirmed* once other code than the active one has applied an entry (`State.doubt_index`). It
    takes no snapshot then, so each snapshot has a confirmed state.
-2. An equal digest confirms the state again (`txraft.node.confirmation`). So does the snapshot of another server.
+2. An equal digest confirms the state again (`txraft.node.replicas.confirmation`). So does the snapshot of another
+   server.
 3. Only a server with the active code and a confirmed state serves clients. The others are *on standby*: they vote and
    apply entries, and send their clients to the leader.
 4. A leader with a confirmed state activates its own code if no server that serves can lead. Until then, it appends no
    commands, and its entries stop the clock, so that no timer fires.
 5. The last server with the active code appends a check before it stops, so that its successor is confirmed.
-6. A clean stop takes a snapshot, so an ordinary deployment replays nothing (`txraft.node.stopping`).
+6. A clean stop takes a snapshot, so an ordinary deployment replays nothing (`txraft.node.deployments.stopping`).
 
 After a clean stop of all servers under load, the logs may end with entries that no server has applied. No client has
 seen their effect, so any code may apply them. That is known once all members have said how far they have served.
@@ -34,13 +35,13 @@ from txraft.core.log import EntryKind
 from txraft.core.messages import Report
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
-from txraft.node import deployment_texts as texts
-from txraft.node.confirmation import Confirmation, Result
+from txraft.node.deployments import texts
+from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.peer_versions import Upgrades
-from txraft.node.reason import USUAL_WAIT_S, Reason
-from txraft.node.replicas import Replicas
-from txraft.node.snapshots import SnapshotKeeper
+from txraft.node.replicas.comparison import Replicas
+from txraft.node.replicas.confirmation import Confirmation, Result
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State
 from txraft.sessions.comparisons import Activate, encode
 

@@ -1,4 +1,4 @@
-"""What a server tells operators about changed code. `txraft.node.deployments` has the rules."""
+"""What a server tells operators about changed code. `txraft.node.deployments.rules` has the rules."""
 
 from __future__ import annotations
 

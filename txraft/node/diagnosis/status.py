@@ -12,14 +12,14 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
-from txraft.node import why
-from txraft.node.comparison_status import ComparisonStatus
+from txraft.node.diagnosis import why
+from txraft.node.diagnosis.reason import Check, Reason
 from txraft.node.identity import Belonging
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.peer_versions import Upgrades
-from txraft.node.reason import Check, Reason
-from txraft.node.replicas import Replicas
-from txraft.node.snapshots import SnapshotKeeper, SnapshotsStatus
+from txraft.node.replicas.comparison import Replicas
+from txraft.node.replicas.status import ComparisonStatus
+from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.seams import ILogStore, StorageStatus
 from txraft.sessions.table import SessionTable
 

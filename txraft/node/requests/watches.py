@@ -21,7 +21,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from txraft.node.local_server import LocalServer
-from txraft.node.pending import answer_of
+from txraft.node.requests.pending import answer_of
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""

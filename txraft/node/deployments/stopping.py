@@ -15,9 +15,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from txraft.errors import Refusal, StorageError
-from txraft.node.deployments import Deployments
+from txraft.node.deployments.rules import Deployments
 from txraft.node.local_server import LocalServer
-from txraft.node.snapshots import SnapshotKeeper
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State
 from txraft.seams import ILogStore
 

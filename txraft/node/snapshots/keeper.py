@@ -1,7 +1,7 @@
 """
 Everything that a node does with snapshots: it restores, takes, sends and receives them.
 
-The parts are in `snapshot_taking` (of this server's own state) and `snapshot_transfer` (to and from other servers).
+The parts are in `taking` (of this server's own state) and `transfer` (to and from other servers).
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
-from txraft.node.confirmation import awaits_other_code
-from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.snapshot_taking import SnapshotTaker, TakingStatus
-from txraft.node.snapshot_transfer import SnapshotReceiver, SnapshotSender, TransferStatus
+from txraft.node.replicas.confirmation import awaits_other_code
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus
+from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.node.state import Restore, State, prepare
 from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 

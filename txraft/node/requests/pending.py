@@ -4,8 +4,8 @@ Requests of clients that wait for their answer.
 A proposal waits until its entry is applied. A read waits until the leadership is confirmed, and until the state machine
 has applied everything that was committed when the read arrived.
 
-On a server that doesn't lead, both also wait for the leader's help, see `txraft.node.forwarding`. There each has a
-deadline. Times are in seconds of the node's clock.
+On a server that doesn't lead, both also wait for the leader's help, see `txraft.node.requests.forwarding`. There each
+has a deadline. Times are in seconds of the node's clock.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
-from txraft.node.meters import Meters
+from txraft.node.diagnosis.meters import Meters
 
 LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""

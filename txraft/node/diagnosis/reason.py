@@ -1,4 +1,4 @@
-"""One thing that is wrong with a server. `txraft.node.why` finds reasons, and the cluster's verdict weighs them."""
+"""One thing that is wrong with a server. `why` finds reasons, and the cluster's verdict weighs them."""
 
 from __future__ import annotations
 

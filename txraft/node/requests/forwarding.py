@@ -37,7 +37,7 @@ from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcom
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.pending import Batch, Proposals, Reads
+from txraft.node.requests.pending import Batch, Proposals, Reads
 
 WINDOW = 16
 """How many messages a server may send before the leader answers."""

@@ -5,7 +5,7 @@ The leader decides when to check. Each member digests its state at the check, an
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
 
 A server with an unconfirmed state pauses at the check, and reports its digest only if another one confirms it. See
-`txraft.node.confirmation`.
+`txraft.node.replicas.confirmation`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
-from txraft.node.comparison_status import ComparisonStatus, alarm_of, describe_findings
-from txraft.node.confirmation import NO_DIGEST, Confirmation, Result, confirm, is_worth_a_digest, unapplied
-from txraft.node.digests import Digest, Digester
-from txraft.node.forking import IForker
+from txraft.node.diagnosis.reason import Reason
 from txraft.node.local_server import LocalServer
 from txraft.node.peer_versions import Upgrades
-from txraft.node.reason import Reason
-from txraft.node.rebuilding import Rebuilder, RebuildSender, can_take
-from txraft.node.snapshots import SnapshotKeeper
+from txraft.node.replicas.confirmation import NO_DIGEST, Confirmation, Result, confirm, is_worth_a_digest, unapplied
+from txraft.node.replicas.digests import Digest, Digester
+from txraft.node.replicas.rebuilding import Rebuilder, RebuildSender, can_take
+from txraft.node.replicas.status import ComparisonStatus, alarm_of, describe_findings
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode

@@ -22,7 +22,7 @@ from txraft.core.messages import Propose
 from txraft.errors import Refusal, UpgradePending
 from txraft.node.local_server import LocalServer
 from txraft.node.peer_versions import Upgrades
-from txraft.node.pending import Waiter
+from txraft.node.requests.pending import Waiter
 from txraft.sessions.idempotency import LETTER, KeyedCommand, KeyTable, TooManyKeys, hash_of
 
 

@@ -21,8 +21,8 @@ from twisted.python.failure import Failure
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
-from txraft.node.forking import IForker
 from txraft.node.settings import NodeSettings
+from txraft.node.snapshots.forking import IForker
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 

@@ -1,0 +1,1 @@
+"""Changed code: which code may replay the log, the clean stop before a deployment, and migrations to a new class."""

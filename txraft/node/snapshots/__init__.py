@@ -1,0 +1,5 @@
+"""Snapshots of a server's state: `keeper` decides, `taking` writes them, and `transfer` sends and receives them."""
+
+from txraft.compat.moved import also_has_names_of
+
+also_has_names_of(__name__, "txraft.node.snapshots.keeper")
