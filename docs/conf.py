@@ -33,42 +33,55 @@ html_show_sphinx = False
 html_copy_source = False
 
 NAVIGATION = {
-    "Use txraft": [
+    "Tutorials": [
         "start",
-        "redis",
+    ],
+    "How-to: write a program": [
         "typed-machine",
+        "clients",
         "shell",
         "http",
-        "json",
-        "deploy",
-        "clients",
-        "locks",
         "jobs",
+        "locks",
         "database",
         "coordinator",
         "embed",
-        "state-machine",
-        "sessions",
         "testing",
         "simulation",
+        "deploy",
+        "state-machine",
+        "sessions",
     ],
-    "Run a cluster": [
+    "How-to: run a cluster": [
         "operate",
-        "monitoring",
-        "replicas",
+        "configure",
         "encrypt",
         "users",
+        "monitoring",
         "backup",
         "lost-servers",
-        "identity",
+        "replicas",
         "troubleshoot",
-        "configure",
-        "admin",
         "manhole",
+        "raftcore",
     ],
-    "Look up": ["promises", "formats", "snapshots", "speed", "api", "raftcore"],
+    "Explanation": [
+        "promises",
+        "identity",
+        "snapshots",
+        "speed",
+    ],
+    "Reference": [
+        "raftctl",
+        "keys",
+        "api",
+        "redis",
+        "json",
+        "admin",
+        "formats",
+    ],
 }
-"""The sidebar: pages of docs/ by heading."""
+"""The sidebar: pages of docs/ by their kind. The table in README.md has the same pages."""
 
 DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls"]
 

@@ -1,0 +1,186 @@
+"""
+Writes the reference of raftctl from its parsers, and that of raft.conf from its keys: `python docs/generate.py`.
+
+The pages are committed, so that they can be read without the website. tests/test_docs.py fails if one is stale.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import pathlib
+import re
+from collections.abc import Container, Iterable, Iterator
+
+from txraft.admin.cli.raftctl import make_parser
+from txraft.config.keys import KEYS
+from txraft.config.plugins import declared_keys, find_state_machine
+
+NOTICE = "<!-- Written by `python docs/generate.py`. Change the text in {source}, and run that again. -->"
+
+RAFTCTL = """\
+# raftctl commands
+
+`raftctl` is the command line for a cluster. This page has each command with its options, as `raftctl COMMAND --help`
+prints them. The exit status is 0 for success, 1 for a failure and 2 for a wrong command line, unless a command says
+otherwise. [Operate a cluster](operate.md) shows the commands at work.
+"""
+
+CONNECTION = """\
+## Connection options
+
+These options tell a command which server to ask, and how. Each command below names those that it takes.
+"""
+
+CONF = """\
+# raft.conf keys
+
+This page has each setting of a server, with its default. Write `key=value` in `raft.conf`, or pass `--set key=value`.
+Each key also has an environment variable, such as `TXRAFT_DATA_DIR` for `data_dir`. [Configure](configure.md) explains
+the syntax, and which keys a cluster on several hosts needs.
+
+A size is in bytes, unless it has a unit such as `KiB` or `MB`. A time is in milliseconds, unless it has a unit such as
+`s` or `min`. "This file" means your `raft.conf`.
+"""
+
+COMMON = 10
+"""An option that so many commands share, with the same help, is explained only once."""
+
+
+def pages() -> dict[str, str]:
+    """Return the text of each generated page, by its file name in docs/."""
+    return {"raftctl.md": "\n".join(raftctl_page()), "keys.md": "\n".join(keys_page())}
+
+
+def raftctl_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with all commands."""
+    top = make_parser()
+    commands = dict(commands_of(top, "raftctl"))
+    counts = collections.Counter(row(each) for parser in commands.values() for each in arguments_of(parser))
+    common = [each for each, count in counts.items() if count >= COMMON and "--json" not in each[0]]
+    yield NOTICE.format(source="the command's module") + "\n"
+    yield RAFTCTL
+    summaries = [(f"[`{name}`](#raftctl-{name})", prose(text)) for name, text in summaries_of(top)]
+    yield table(("command", "what it does"), summaries)
+    yield CONNECTION
+    yield table(("option", "meaning"), common)
+    for name, parser in commands.items():
+        yield from command_section(name, parser, common)
+
+
+def command_section(name: str, parser: argparse.ArgumentParser, common: Container[tuple[str, str]]) -> Iterator[str]:
+    """Yield the paragraphs about one command, such as `raftctl user add`. The `common` rows are only named."""
+    yield f"{'#' * len(name.split())} {name}\n"
+    yield f"```text\n{usage(name, parser)}\n```\n"
+    if parser.description:
+        yield prose(parser.description) + "\n"
+    arguments = arguments_of(parser)
+    rows = [row(each) for each in arguments if row(each) not in common]
+    rows += [(f"`{action}`", prose(text)) for action, text in summaries_of(parser)]
+    if shared := [f"`{each.option_strings[0]}`" for each in arguments if row(each) in common]:
+        rows.append(("[connection options](#connection-options)", ", ".join(shared)))
+    if rows:
+        yield table(("argument", "meaning"), rows)
+    if parser.epilog:
+        yield epilog(parser.epilog) + "\n"
+
+
+def commands_of(parser: argparse.ArgumentParser, name: str) -> Iterator[tuple[str, argparse.ArgumentParser]]:
+    """Yield the full name and the parser of each command below `parser`, at any depth."""
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for word, child in action.choices.items():
+                yield f"{name} {word}", child
+                yield from commands_of(child, f"{name} {word}")
+
+
+def summaries_of(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    """Return the name and the line of help of each command directly below `parser`."""
+    groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+    return [(choice.dest, choice.help or "") for group in groups for choice in group._choices_actions]
+
+
+def arguments_of(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    """Return the arguments that `--help` shows, the positional ones first."""
+    others = (argparse._HelpAction, argparse._SubParsersAction)
+    shown = [each for each in parser._actions if not isinstance(each, others) and each.help != argparse.SUPPRESS]
+    return sorted(shown, key=lambda each: bool(each.option_strings))
+
+
+def usage(name: str, parser: argparse.ArgumentParser) -> str:
+    """Return the synopsis. That of argparse depends on the terminal, and on the version of Python."""
+    if parser.usage:
+        return parser.usage % {"prog": name}
+    arguments = arguments_of(parser)
+    words = [name, *(["ACTION ..."] if summaries_of(parser) else [])]
+    if any(each.option_strings and not each.required for each in arguments):
+        words.append("[options]")
+    return " ".join([*words, *(spelling(each) for each in arguments if each.required or not each.option_strings)])
+
+
+def spelling(argument: argparse.Action) -> str:
+    """Return an argument as the user types it, such as `--dir DIR` or `SERVER [SERVER ...]`."""
+    shapes = {0: "", None: "{0}", "?": "[{0}]", "*": "[{0} ...]", "+": "{0} [{0} ...]"}
+    value = shapes[argument.nargs].format(argument.metavar or argument.dest.upper())
+    return f"{', '.join(argument.option_strings)} {value}".strip()
+
+
+def row(argument: argparse.Action) -> tuple[str, str]:
+    """Return an argument's row in a table: its name and its meaning."""
+    name = spelling(argument) if argument.option_strings else argument.metavar or argument.dest.upper()
+    text = prose((argument.help or "") % vars(argument))
+    # The shells of `completion` depend on the installed version of shtab.
+    if argument.choices and argument.dest != "shell":
+        unnamed = any(choice not in text for choice in argument.choices)
+        text = f"{', '.join(f'`{choice}`' for choice in argument.choices)} {text}" if unnamed else text
+    return f"`{name}`", text
+
+
+def epilog(text: str) -> str:
+    """Return the end of a command's help, with its examples as code."""
+    found = re.fullmatch(r"(.*?)(Examples?[^:]*): (.*)", text, re.DOTALL)
+    if not found:
+        return prose(text)
+    before, label, examples = found.groups()
+    lines = examples.replace("; raftctl", "\nraftctl")
+    return f"{prose(before)} {prose(label)}:\n\n```sh\n{lines}\n```".lstrip()
+
+
+def keys_page() -> Iterator[str]:
+    """Yield the paragraphs of the page with all keys, those of the key-value store included."""
+    keys = {**KEYS, **(declared_keys(find_state_machine("kv")) or {})}
+    yield NOTICE.format(source="txraft/config/keys.py or txraft/kv/options.py") + "\n"
+    yield CONF
+    links: list[tuple[str, list[str]]] = []
+    for name, key in keys.items():
+        if key.section:
+            links.append((key.section, []))
+        links[-1][1].append(f"[`{name}`](#{name})")
+    yield table(("topic", "keys"), [(section, ", ".join(names)) for section, names in links])
+    for name, key in keys.items():
+        if key.section:
+            yield f"## {key.section}\n"
+        words = key.kind.words[0].lower() + key.kind.words[1:]
+        default = f"Default: `{key.default}`." if key.default else "Not set by default."
+        yield f"### `{name}`\n\n{prose(key.help)}\n\nValue: {prose(words)}. {default}\n"
+
+
+def table(headings: tuple[str, str], rows: Iterable[tuple[str, str]]) -> str:
+    """Return a table with two columns."""
+    lines = [" | ".join(cell.replace("|", r"\|") for cell in cells) for cells in [headings, ("---", "---"), *rows]]
+    return "".join(f"| {line} |\n" for line in lines)
+
+
+def prose(text: str) -> str:
+    """Return a text for terminals as Markdown. Options, keys and variables become code, and no sign becomes markup."""
+    code = r"(`[^`]*`|(?<![\w-])--[a-z][a-z-]*|\$\w+|(?<![\w./])[a-z]+(?:_[a-z]+)+(?:=\w*)?|'')"
+    pieces = re.split(code, " ".join(text.split()))
+    return "".join(
+        f"`{piece.strip('`')}`" if index % 2 else re.sub(r"([\\*_<>\[\]$~])", r"\\\1", piece)
+        for index, piece in enumerate(pieces)
+    )
+
+
+if __name__ == "__main__":
+    for file_name, page in pages().items():
+        pathlib.Path(__file__).with_name(file_name).write_text(page)
