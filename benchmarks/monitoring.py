@@ -19,11 +19,12 @@ OPERATIONS = 500_000
 SCRAPE_S = 5.0
 
 WITHOUT = """
-import txraft.util.histogram, txraft.monitoring.monitor, txraft.node.diagnosis.meters, txraft.storage.files
+import txraft.util.histogram, txraft.monitoring.monitor, txraft.storage.files
+from txraft.node.diagnosis.meters import Meters
 txraft.monitoring.monitor.Monitor.startService = lambda self: None
 txraft.util.histogram.Histogram.add = lambda self, seconds, count=1: None
-txraft.node.diagnosis.meters.Meters.__init__ = lambda self, *_, init=txraft.node.diagnosis.meters.Meters.__init__:
-init(self) txraft.storage.files.Syncs._count = lambda self, call, what: call(what)
+Meters.__init__ = lambda self, *_, init=Meters.__init__: init(self)
+txraft.storage.files.Syncs._count = lambda self, call, what: call(what)
 """
 
 
