@@ -38,6 +38,8 @@ NAVIGATION = {
     ],
     "How-to: write a program": [
         "typed-machine",
+        "timers",
+        "parts",
         "clients",
         "shell",
         "http",
@@ -49,6 +51,7 @@ NAVIGATION = {
         "testing",
         "simulation",
         "deploy",
+        "migrations",
         "state-machine",
         "sessions",
     ],
