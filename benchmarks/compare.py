@@ -1,8 +1,8 @@
 """
-Compares txraft with etcd and PySyncObj on this machine: python benchmarks/compare.py [row ...]
+Compares txraft with etcd, PySyncObj or another version of itself: python benchmarks/compare.py [row ...]
 
-Both clusters run at the same time, and get their load by turns. The ratio is the median of these pairs. Quote that: the
-other numbers depend on the machine and its load. See docs/speed.md for what has to be installed.
+Both clusters get their load by turns. The ratio is the median of these pairs. Quote that: the other numbers depend on
+the host and its load. See docs/speed.md for what has to be installed.
 """
 
 from __future__ import annotations
@@ -11,61 +11,65 @@ import argparse
 import concurrent.futures
 import contextlib
 import functools
+import json
 import pathlib
 import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any
 
 import attrs
+import calls
 import servers
-from calls import Depositor
+from callers import Callers
 from load import Result, joined
 from stores import ELECTION_MS, Etcd, Load, Txraft, etcd_client
 
 Store = Txraft | Etcd
+Turn = Callable[[], Result]
+"""Gives one cluster its load once."""
 FILLING = Load(10_000, in_flight=256)
+LARGE = Load(200, in_flight=8, value_bytes=64 << 10, keys=1000)
 PAUSE_S = 0.15
 """The time between two turns, in which a cluster finishes its work in the background."""
 
 
-@attrs.frozen
-class Comparison:
-    """The results of txraft and of the other cluster, turn by turn."""
-
-    name: str
-    other_name: str
-    ours: list[Result]
-    others: list[Result]
-
-    @property
-    def ratios(self) -> list[float]:
-        return sorted(our.rate / other.rate for our, other in zip(self.ours, self.others, strict=True))
-
-    @property
-    def ratio(self) -> float:
-        return statistics.median(self.ratios)
-
-    def __str__(self) -> str:
-        lines = [
-            f"{self.name}: {self.ratio:.2f} times {self.other_name} ({self.ratios[0]:.2f} to {self.ratios[-1]:.2f})"
-        ]
-        for name, result in ("txraft", joined(self.ours)), (self.other_name, joined(self.others)):
-            lines.append(
-                f"    {name:10} {result.rate:9,.0f} ops/s   p50 {result.percentile_ms(50):6.2f} ms   "
-                f"p99 {result.percentile_ms(99):6.2f} ms   longest {result.percentile_ms(100):6.1f} ms"
-            )
-        return "\n".join(lines)
+def described(name: str, results: list[Result]) -> str:
+    """Return a line with the rate, the latencies, and the CPU time of one operation in all processes and in each."""
+    result = joined(results)
+    line = (
+        f"    {name:12} {result.rate:9,.0f} ops/s   p50 {result.percentile_ms(50):6.2f} ms   "
+        f"p99 {result.percentile_ms(99):6.2f} ms   longest {result.percentile_ms(100):6.1f} ms"
+    )
+    if times := [1e6 * seconds / result.operations for seconds in result.cpu_s]:
+        line += f"   CPU {sum(times):.1f} µs = {' + '.join(f'{each:.1f}' for each in times)}"
+    return line
 
 
-def by_turns(ours: Callable[[], Result], other: Callable[[], Result], turns: int) -> tuple[list[Result], list[Result]]:
-    """Return the results of both. One more turn comes first, to warm up."""
-    results: tuple[list[Result], list[Result]] = [], []
-    for _ in range(turns + 1):
-        for measure, kept in zip((ours, other), results, strict=True):
-            kept.append(measure())
+def by_turns(turns: list[Turn], count: int) -> list[list[Result]]:
+    """Return `count` results of each cluster."""
+    results: list[list[Result]] = [[] for _ in turns]
+    for _ in range(count):
+        for turn, kept in zip(turns, results, strict=True):
             time.sleep(PAUSE_S)
-    return results[0][1:], results[1][1:]
+            kept.append(turn())
+    return results
+
+
+def lasting(seconds: float, run: Callable[[int], Result], operations: int) -> Turn:
+    """Warm a cluster up. Return a turn of at least `operations` that takes about `seconds`, if the rate stays."""
+    last = run(operations)
+    while last.seconds < seconds / 5:
+        last = run(3 * last.operations)
+
+    def turn() -> Result:
+        nonlocal last
+        last = run(max(operations, round(last.rate * seconds)))
+        return last
+
+    return turn
 
 
 def measure(store: Store, load: Load) -> Result:
@@ -91,54 +95,89 @@ def measure_during_snapshots(store: Store, load: Load) -> Result:
 
 
 @attrs.frozen
-class Row:
+class StoreRow:
     """
-    A load for txraft and etcd.
+    A load for the key-value store and etcd. Its operations are the least that a turn has.
 
-    :ivar scale: txraft gets this many times the load's operations, so that both turns take about as long.
     :ivar filling: the writes that both get first.
+    :ivar length: a turn takes this many times `--seconds`, so that it has its share of snapshots.
     """
 
     name: str
     load: Load
-    scale: int = 1
     size: int = 3
     filling: Load = FILLING
     measure: Callable[[Store, Load], Result] = measure
+    length: int = 1
+    peer_name = "etcd"
 
-    def __call__(self, turns: int) -> Comparison:
-        scaled = attrs.evolve(self.load, operations=self.scale * self.load.operations)
-        with Txraft.start(self.size) as txraft, Etcd.start(self.size) as etcd:
-            txraft.measure(self.filling)
-            etcd.measure(self.filling)
-            results = by_turns(lambda: self.measure(txraft, scaled), lambda: self.measure(etcd, self.load), turns)
-        return Comparison(self.name, "etcd", *results)
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
+        return self._turn(Txraft.start(self.size, checkout), seconds)
 
+    def peer(self, seconds: float) -> AbstractContextManager[Turn]:
+        return self._turn(Etcd.start(self.size), seconds)
 
-def beside_pysyncobj(name: str, operations: int, in_flight: int, turns: int) -> Comparison:
-    """Compare typed calls with PySyncObj's, with the settings that are best for this load."""
-    import syncobj
+    @contextlib.contextmanager
+    def _turn(self, starting: AbstractContextManager[Store], seconds: float) -> Iterator[Turn]:
+        def run(operations: int) -> Result:
+            with servers.cpu_times([server.process for server in store.roles()]) as cpu_s:
+                result = self.measure(store, attrs.evolve(self.load, operations=operations))
+            return attrs.evolve(result, cpu_s=cpu_s)
 
-    def other(settings: dict[str, object]) -> Result:
-        # A new cluster for each turn: with these settings, idle servers would take much CPU time from txraft.
-        with syncobj.cluster(settings) as cluster:
-            cluster.closed_loop(operations // 5, in_flight)
-            return cluster.closed_loop(operations, in_flight)
-
-    best = max(syncobj.SETTINGS, key=lambda settings: other(settings).rate)
-    with (
-        servers.cluster(settings="state_machine=bank:Bank", port_key="client_port") as bank,
-        contextlib.closing(Depositor([server.port for server in bank])) as ours,
-    ):
-        results = by_turns(lambda: ours.closed_loop(operations, in_flight), lambda: other(best), turns)
-    print(f"PySyncObj doesn't sync its journal, and its caller is inside the leader. Its best settings: {best}")
-    return Comparison(name, "PySyncObj", *results)
+        with starting as store:
+            store.measure(self.filling)
+            yield lasting(self.length * seconds, run, self.load.operations)
 
 
-def fail_over(turns: int) -> Comparison:
-    """Measure the time from the kill of a leader to the next successful write, with the same election timeouts."""
+@attrs.frozen
+class CallRow:
+    """Typed calls, beside PySyncObj with its caller inside its leader. Either both sync their logs, or neither."""
 
-    def kill(starting: contextlib.AbstractContextManager[Store]) -> Result:
+    name: str
+    in_flight: int
+    is_embedded: bool = True
+    syncs: bool = True
+    peer_name = "PySyncObj"
+
+    @contextlib.contextmanager
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
+        with calls.embedded(checkout, self.syncs) if self.is_embedded else calls.remote(checkout) as callers:
+            yield self._turn(callers, seconds)
+
+    @contextlib.contextmanager
+    def peer(self, seconds: float) -> Iterator[Turn]:
+        import syncobj
+
+        def turn(settings: dict[str, Any]) -> Result:
+            # A new cluster for each turn: with these settings, idle servers would take much CPU time from txraft.
+            with syncobj.cluster(settings, self.syncs) as callers:
+                return self._turn(callers, seconds)()
+
+        rates = [turn(settings).rate for settings in syncobj.SETTINGS]
+        best = syncobj.SETTINGS[rates.index(max(rates))]
+        print(f"    PySyncObj's settings reach {', '.join(f'{rate:,.0f}' for rate in rates)} ops/s; the best: {best}")
+        yield functools.partial(turn, best)
+
+    def _turn(self, callers: Callers, seconds: float) -> Turn:
+        # The first call waits for an election.
+        callers.closed_loop(1, 1)
+        return lasting(seconds, functools.partial(callers.closed_loop, in_flight=self.in_flight), self.in_flight)
+
+
+class FailOver:
+    """The time from the kill of a leader to the next successful write, with the same election timeouts."""
+
+    name = "fail-over"
+    peer_name = "etcd"
+
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
+        return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout)))
+
+    def peer(self, seconds: float) -> AbstractContextManager[Turn]:
+        timeouts = f"--election-timeout={ELECTION_MS}", f"--heartbeat-interval={ELECTION_MS // 10}"
+        return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *timeouts)))
+
+    def _kill(self, starting: AbstractContextManager[Store]) -> Result:
         with starting as store:
             store.measure(Load(100))
             leader, *others = store.roles()
@@ -149,75 +188,121 @@ def fail_over(turns: int) -> Comparison:
             seconds = time.perf_counter() - began
         return Result(1, seconds, [seconds])
 
-    timeouts = f"--election-timeout={ELECTION_MS}", f"--heartbeat-interval={ELECTION_MS // 10}"
-    results = by_turns(lambda: kill(Txraft.start(3)), lambda: kill(Etcd.start(3, *timeouts)), turns)
-    return Comparison("fail-over", "etcd", *results)
 
-
-ROWS: dict[str, Callable[[int], Comparison]] = {
-    "write": Row("one write in flight", Load(300)),
-    "follower": Row("one write in flight, at a follower", Load(300, at_follower=True)),
-    "read": Row("one linearizable read in flight", Load(800, "read")),
-    "connections": Row("64 connections, one write each", Load(3000, connections=64), scale=3),
-    "pipelined": Row("256 writes in flight", Load(5000, in_flight=256), scale=8),
-    "large": Row("values of 64 KiB, 8 in flight", Load(500, in_flight=8, value_bytes=64 << 10, keys=1000)),
-    "five": Row("five servers, one write in flight", Load(200), size=5),
-    "five-connections": Row("five servers, 64 connections", Load(3000, connections=64), scale=3, size=5),
-    "snapshot": Row(
+Row = StoreRow | CallRow | FailOver
+ROWS: dict[str, Row] = {
+    "embedded": CallRow("256 embedded calls in flight", 256),
+    "calls": CallRow("256 calls in flight, from another process", 256, is_embedded=False),
+    "unsynced": CallRow("256 embedded calls in flight, without syncs", 256, syncs=False),
+    "embedded-call": CallRow("one embedded call in flight", 1),
+    "call": CallRow("one call in flight, from another process", 1, is_embedded=False),
+    "write": StoreRow("one write in flight", Load(200)),
+    "follower": StoreRow("one write in flight, at a follower", Load(200, at_follower=True)),
+    "snapshot": StoreRow(
         "one write in flight, during snapshots",
-        Load(300),
+        Load(100),
         filling=Load(100_000, in_flight=256, keys=10**6),
         measure=measure_during_snapshots,
     ),
-    "fail-over": fail_over,
-    "call": functools.partial(beside_pysyncobj, "one typed call in flight", 300, 1),
-    "calls": functools.partial(beside_pysyncobj, "256 typed calls in flight", 10_000, 256),
+    "read": StoreRow("one linearizable read in flight", Load(400, "read")),
+    "connections": StoreRow("64 connections, one write each", Load(2000, connections=64)),
+    "pipelined": StoreRow("256 writes in flight", Load(5000, in_flight=256)),
+    "large": StoreRow("values of 64 KiB, 8 in flight", LARGE, filling=attrs.evolve(LARGE, operations=3000), length=3),
+    "five": StoreRow("five servers, one write in flight", Load(200), size=5),
+    "five-connections": StoreRow("five servers, 64 connections", Load(2000, connections=64), size=5),
+    "fail-over": FailOver(),
 }
 
 
-def draw(comparisons: list[Comparison], path: pathlib.Path) -> None:
-    """Draw a bar for each comparison with etcd."""
+def compare(row: Row, options: argparse.Namespace) -> float | None:
+    """Measure one row, and print its figures. Return the ratio, or None with `--alone`."""
+    print(row.name, flush=True)
+    began = time.monotonic()
+    sides = [("txraft", row.txraft(options.checkout, options.seconds))]
+    if options.against:
+        sides.append((options.against.name, row.txraft(options.against, options.seconds)))
+    elif not options.alone:
+        sides.append((row.peer_name, row.peer(options.seconds)))
+    with contextlib.ExitStack() as stack:
+        results = by_turns([stack.enter_context(starting) for _, starting in sides], options.turns)
+    for (name, _), own in zip(sides, results, strict=True):
+        print(described(name, own), flush=True)
+    if options.alone:
+        return None
+    ratios = sorted(our.rate / other.rate for our, other in zip(*results, strict=True))
+    ratio, took_s = statistics.median(ratios), time.monotonic() - began
+    print(f"    {ratio:.2f} times {sides[1][0]} ({ratios[0]:.2f} to {ratios[-1]:.2f}), in {took_s:.0f} s", flush=True)
+    return ratio
+
+
+def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
+    """Draw a bar for each of these rows: typed calls above, and the key-value store below."""
     import matplotlib.figure
 
-    shown = [each for each in reversed(comparisons) if each.other_name == "etcd"]
+    titles = {"PySyncObj": "Typed calls, as a multiple of PySyncObj", "etcd": "Key-value store, as a multiple of etcd"}
+    groups = {
+        title: shown
+        for peer, title in titles.items()
+        if (shown := {row.name: ratios[key] for key, row in ROWS.items() if key in ratios and row.peer_name == peer})
+    }
+    heights = [len(shown) for shown in groups.values()]
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "txraft", "font.family": "sans-serif"}):
-        figure = matplotlib.figure.Figure(figsize=(7.5, 0.9 + 0.3 * len(shown)), layout="constrained")
-        axes = figure.subplots()
-        colours = ["#2f6f9f" if each.ratio >= 1 else "#c8742b" for each in shown]
-        bars = axes.barh([each.name for each in shown], [each.ratio for each in shown], height=0.65, color=colours)
-        axes.bar_label(bars, fmt="%.1f", padding=4, bbox={"facecolor": "white", "edgecolor": "none", "pad": 1})
-        axes.axvline(1, color="black", linewidth=1)
-        axes.set_xlabel("speed of txraft, as a multiple of etcd's (the line)")
-        axes.spines[["top", "right"]].set_visible(False)
+        figure = matplotlib.figure.Figure(figsize=(7.5, 0.6 * len(groups) + 0.3 * sum(heights)), layout="constrained")
+        panels = figure.subplots(len(groups), sharex=True, squeeze=False, height_ratios=heights)[:, 0]
+        for axes, (title, shown) in zip(panels, groups.items(), strict=True):
+            colours = ["#2f6f9f" if ratio >= 1 else "#c8742b" for ratio in shown.values()]
+            bars = axes.barh([*shown], [*shown.values()], height=0.65, color=colours)
+            axes.bar_label(bars, fmt="%.1f", padding=4, bbox={"facecolor": "white", "edgecolor": "none", "pad": 1})
+            axes.axvline(1, color="black", linewidth=1)
+            axes.set_ylim(len(shown) - 0.5, -0.5)
+            axes.set_title(title, loc="left", fontsize="medium", fontweight="bold")
+            axes.spines[["top", "right"]].set_visible(False)
+        panels[-1].set_xlabel("speed of txraft; at the line, both are equally fast")
         figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def compare(rows: list[str], turns: int) -> Iterator[Comparison]:
-    for row in rows:
-        comparison = ROWS[row](turns)
-        print(comparison, flush=True)
-        yield comparison
+def _checkout(text: str) -> pathlib.Path:
+    if not pathlib.Path(text, "txraft").is_dir():
+        raise argparse.ArgumentTypeError(f"{text} has no directory txraft")
+    return pathlib.Path(text).resolve()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Compare txraft with etcd and PySyncObj on this machine.")
-    parser.add_argument("row", nargs="*", help=f"any of {', '.join(ROWS)}; default: all")
-    parser.add_argument("--turns", type=int, default=7, help="how many pairs to measure for each row")
-    parser.add_argument("--chart", type=pathlib.Path, metavar="FILE", help="draw the ratios, such as in docs/speed.svg")
-    parser.add_argument("--checkout", type=pathlib.Path, default=servers.ROOT, help="run the servers of this checkout")
+def _options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description="Compare txraft with etcd, PySyncObj or another version of itself.")
+    add, path = parser.add_argument, pathlib.Path
+    add("row", nargs="*", help=f"any of {', '.join(ROWS)}; default: all")
+    add("--turns", type=int, default=7, help="how many pairs to measure for each row; default: 7")
+    add("--seconds", type=float, default=1.0, help="about how long each turn takes; default: 1")
+    add("--checkout", type=_checkout, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--against", type=_checkout, metavar="DIR", help="compare with the txraft in this checkout")
+    other.add_argument("--alone", action="store_true", help="compare with nothing, such as to see the CPU times")
+    add("--chart", type=path, metavar="FILE", help="draw the ratios, such as in docs/speed.svg")
+    add("--ratios", type=path, metavar="FILE", help="collect the ratios of several runs in this file, for one chart")
     options = parser.parse_args()
     if unknown := [row for row in options.row if row not in ROWS]:
         parser.error(f"there is no row {unknown[0]}; use any of {', '.join(ROWS)}")
     if options.turns < 1:
         parser.error(f"--turns is {options.turns}; use 1 or more")
-    if not (options.checkout / "txraft").is_dir():
-        parser.error(f"--checkout: {options.checkout} has no directory txraft")
-    servers.CHECKOUT = options.checkout.absolute()
-    if {*(options.row or ROWS)} - {"call", "calls"}:
+    if not 0 < options.seconds <= 10:
+        parser.error(f"--seconds is {options.seconds}; use more than 0, and at most 10")
+    if (options.chart or options.ratios) and (options.against or options.alone):
+        parser.error("--chart and --ratios are for etcd and PySyncObj; leave out --against and --alone")
+    return options
+
+
+def main() -> None:
+    options = _options()
+    rows = {key: ROWS[key] for key in options.row or ROWS}
+    if not (options.against or options.alone) and any(row.peer_name == "etcd" for row in rows.values()):
         etcd_client()
-    comparisons = [*compare(options.row or [*ROWS], options.turns)]
-    if options.chart:
-        draw(comparisons, options.chart)
+    ratios = json.loads(options.ratios.read_text()) if options.ratios and options.ratios.exists() else {}
+    for key, row in rows.items():
+        ratios[key] = compare(row, options)
+        if options.ratios:
+            options.ratios.write_text(json.dumps(ratios, indent=1))
+        if options.chart:
+            draw(ratios, options.chart)
 
 
 if __name__ == "__main__":

@@ -18,11 +18,16 @@ VALUE = b"v" * 100
 
 @attrs.frozen
 class Result:
-    """`latencies` are in seconds, and sorted. `seconds` is the total time."""
+    """
+    `latencies` are in seconds, and sorted. `seconds` is the total time.
+
+    `cpu_s` has the CPU time of each process, if that was measured. The first is the caller's, or else the leader's.
+    """
 
     operations: int
     seconds: float
     latencies: Sequence[float]
+    cpu_s: Sequence[float] = ()
 
     @property
     def rate(self) -> float:
@@ -38,6 +43,7 @@ def joined(results: Sequence[Result]) -> Result:
         sum(result.operations for result in results),
         sum(result.seconds for result in results),
         sorted(latency for result in results for latency in result.latencies),
+        [sum(times) for times in zip(*(result.cpu_s for result in results), strict=True)],
     )
 
 

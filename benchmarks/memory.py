@@ -41,11 +41,11 @@ def write(server: Server, writes: int, keys: int, value: bytes) -> None:
 
 
 def small(options: argparse.Namespace, settings: str) -> None:
-    with cluster(1, settings, has_admin=options.admin) as (server,):
+    with cluster(1, settings, has_admin=options.admin, checkout=options.checkout) as (server,):
         began = time.monotonic()
         leader_of([server])
         print(f"start of a cluster of one: {time.monotonic() - began:.2f} s, {server.cpu_s:.2f} s of CPU time")
-    with cluster(3, settings, encrypts=options.tls, has_admin=options.admin) as members:
+    with cluster(3, settings, encrypts=options.tls, has_admin=options.admin, checkout=options.checkout) as members:
         leader = leader_of(members)
         show("leader at the start", leader)
         write(leader, options.writes, options.keys, b"x" * 100)
@@ -53,8 +53,8 @@ def small(options: argparse.Namespace, settings: str) -> None:
         show("a follower", next(member for member in members if member is not leader))
 
 
-def large(settings: str) -> None:
-    with cluster(1, settings) as members:
+def large(options: argparse.Namespace, settings: str) -> None:
+    with cluster(1, settings, checkout=options.checkout) as members:
         server = leader_of(members)
         show("empty", server)
         for round_number in range(6):
@@ -72,10 +72,9 @@ def main() -> None:
     parser.add_argument("--large", action="store_true")
     parser.add_argument("--checkout", type=pathlib.Path, default=servers.ROOT, help="another version to measure")
     options = parser.parse_args()
-    servers.CHECKOUT = options.checkout.absolute()
     settings = "\n".join(options.settings)
     if options.large:
-        large(settings)
+        large(options, settings)
     else:
         small(options, settings)
 

@@ -21,8 +21,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 
+import calls
 from bare import syncs_per_second
-from calls import Depositor
 from load import Result, closed_loop, get_request, joined, set_request
 from servers import ROOT, Server, cluster, free_ports, leader_of
 
@@ -71,19 +71,15 @@ def beside_sets(name: str, operations: int, in_flight: int, compare: Callable[[R
 
     :param compare: called with the results of the calls and of the SETs.
     """
-    calls, sets, cpu_s = [], [], 0.0
-    with cluster() as kv, cluster(settings="state_machine=bank:Bank", port_key="client_port") as bank:
+    deposits, sets = [], []
+    with cluster() as kv, calls.remote() as client:
         port = leader_of(kv).port
-        depositor = Depositor([server.port for server in bank])
         for _ in range(SLICES + 1):
             sets.append(closed_loop(port, set_request, operations, 1, in_flight))
-            before = sum(server.cpu_s for server in bank)
-            calls.append(depositor.closed_loop(operations, in_flight))
-            cpu_s += sum(server.cpu_s for server in bank) - before
-        depositor.close()
+            deposits.append(client.closed_loop(operations, in_flight))
     # The first slices include the first connection, and much that Python does only once.
-    of_calls, of_sets = joined(calls[1:]), joined(sets[1:])
-    show(name, of_calls, cpu_s * SLICES / (SLICES + 1), compare(of_calls, of_sets))
+    of_calls, of_sets = joined(deposits[1:]), joined(sets[1:])
+    show(name, of_calls, sum(of_calls.cpu_s[1:]), compare(of_calls, of_sets))
 
 
 def beside_plain(name: str, operations: int, connections: int, in_flight: int) -> None:

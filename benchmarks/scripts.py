@@ -42,8 +42,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--checkout", type=pathlib.Path, default=servers.ROOT, help="the txraft that the servers run")
     options = parser.parse_args()
-    servers.CHECKOUT = options.checkout.absolute()
-    with servers.cluster() as members:
+    with servers.cluster(checkout=options.checkout) as members:
         # The first script loads Lua.
         closed_loop(servers.leader_of(members).port, eval_request, 100, 1, 1)
         for name, load in LOADS.items():

@@ -13,16 +13,16 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import attrs
+import psutil
 
 from txraft.admin.cli.certs import write_certificates
 from txraft.net.client_tls import make_context
 
 ROOT = pathlib.Path(__file__).parents[1]
-CHECKOUT = ROOT
-"""The txraft that the servers run. A benchmark may set it, to measure another version."""
 BANK = ROOT / "examples" / "bank"
 TWISTD = (sys.executable, "-c", "import sys; from twisted.scripts.twistd import run; sys.exit(run())")
 DEADLINE_S = 60.0
@@ -80,6 +80,34 @@ class Server:
         return int(line.split()[1]) / 1024
 
 
+@contextlib.contextmanager
+def cpu_times(processes: Sequence[subprocess.Popen[Any]]) -> Iterator[list[float]]:
+    """Yield a list. After the block, it has the CPU time that each process has used meanwhile, with its children."""
+
+    def so_far(pid: int) -> float:
+        process = psutil.Process(pid)
+        seconds = sum(process.cpu_times()[:4])
+        for child in process.children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                seconds += sum(child.cpu_times()[:4])
+        return float(seconds)
+
+    used: list[float] = []
+    before = [so_far(process.pid) for process in processes]
+    yield used
+    used += [so_far(process.pid) - seconds for process, seconds in zip(processes, before, strict=True)]
+
+
+def scratch_directory() -> tempfile.TemporaryDirectory[str]:
+    """Return a directory for data. It is in the current one, because /tmp may be in memory."""
+    return tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".")
+
+
+def environment(checkout: pathlib.Path) -> dict[str, str]:
+    """Return the environment for a process that runs the txraft of `checkout`."""
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [checkout.absolute(), ROOT / "benchmarks", BANK]))}
+
+
 def free_ports(count: int) -> list[int]:
     """Return ports below those that the system gives to outgoing connections, which could take them first."""
     ports: set[int] = set()
@@ -100,6 +128,7 @@ def cluster(
     has_metrics: bool = False,
     has_admin: bool = False,
     has_api: bool = False,
+    checkout: pathlib.Path = ROOT,
 ) -> Iterator[list[Server]]:
     """
     Start a new cluster, with the kv machine unless `settings` name another one.
@@ -111,13 +140,14 @@ def cluster(
     :param has_metrics: whether each server has a `metrics_port`.
     :param has_admin: whether each server has an admin port.
     :param has_api: whether each server has an `api_port`.
+    :param checkout: the txraft that the servers run.
     """
     ports = free_ports(5 * size)
     rpc_ports = ports[1::5]
     members = ",".join(f"127.0.0.1:{port}" for port in rpc_ports)
     lines = [f"servers={members}", "interface=127.0.0.1", settings]
     servers: list[Server] = []
-    with tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".") as name:
+    with scratch_directory() as name:
         certs = pathlib.Path(name).absolute() / "certs"
         if encrypts:
             write_certificates(str(certs), [f"127.0.0.1:{port}" for port in rpc_ports], ["client"])
@@ -129,9 +159,10 @@ def cluster(
                 own_lines += [f"metrics_port={metrics_port}"] if has_metrics else []
                 own_lines += [f"api_port={api_port}"] if has_api else []
                 own_lines += [f"http_server_port={admin_port if has_admin else 'off'}"]
-                servers.append(
-                    _start(pathlib.Path(name).absolute() / str(client_port), client_port, own_lines, prelude)
-                )
+                directory = pathlib.Path(name).absolute() / str(client_port)
+                directory.mkdir()
+                (directory / "raft.conf").write_text("\n".join(own_lines) + "\n")
+                servers.append(Server(client_port, directory, launch(directory, prelude, checkout)))
                 servers[-1].metrics_port, servers[-1].admin_port = metrics_port, admin_port
                 servers[-1].api_port = api_port
                 servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)
@@ -143,19 +174,13 @@ def cluster(
                 server.process.wait()
 
 
-def _start(directory: pathlib.Path, client_port: int, lines: list[str], prelude: str) -> Server:
-    directory.mkdir()
-    (directory / "raft.conf").write_text("\n".join(lines) + "\n")
-    return Server(client_port, directory, launch(directory, prelude))
-
-
-def launch(directory: pathlib.Path, prelude: str = "") -> subprocess.Popen[bytes]:
+def launch(directory: pathlib.Path, prelude: str = "", checkout: pathlib.Path = ROOT) -> subprocess.Popen[bytes]:
     """Start a server with the raft.conf in `directory`, and with the data there, if any."""
     with open(directory / "output", "ab") as output:
         return subprocess.Popen(
             [*TWISTD[:-1], f"{prelude}\n{TWISTD[-1]}", "-n", "--pidfile=", "raftcore", "--config", "raft.conf"],
             cwd=directory,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [CHECKOUT, ROOT / "benchmarks", BANK]))},
+            env=environment(checkout),
             stdout=output,
             stderr=output,
         )

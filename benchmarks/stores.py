@@ -9,7 +9,6 @@ import os
 import pathlib
 import shutil
 import subprocess
-import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -42,8 +41,8 @@ class Txraft:
 
     @classmethod
     @contextlib.contextmanager
-    def start(cls, size: int) -> Iterator[Txraft]:
-        with servers.cluster(size, has_admin=True) as started:
+    def start(cls, size: int, checkout: pathlib.Path = servers.ROOT) -> Iterator[Txraft]:
+        with servers.cluster(size, has_admin=True, checkout=checkout) as started:
             yield cls(started)
 
     def roles(self) -> list[servers.Server]:
@@ -74,7 +73,7 @@ class Etcd:
         ports = servers.free_ports(2 * size)
         peers = {port: f"http://127.0.0.1:{peer}" for port, peer in zip(ports[:size], ports[size:], strict=True)}
         members = ",".join(f"{port}={peer}" for port, peer in peers.items())
-        with tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".") as name, contextlib.ExitStack() as stack:
+        with servers.scratch_directory() as name, contextlib.ExitStack() as stack:
             started = []
             for port, peer in peers.items():
                 command = ["etcd", f"--name={port}", f"--initial-cluster={members}", *options]

@@ -2,6 +2,7 @@
 The bank of `examples/bank` on PySyncObj, for `compare.py`. Each server is a process that runs this file.
 
 PySyncObj has no client, so the leader's own process makes the calls. It writes a journal, but never syncs it.
+`SyncedBank` adds that.
 """
 
 from __future__ import annotations
@@ -9,15 +10,13 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import subprocess
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
-import attrs
+import callers
 import pysyncobj
 from load import Result
 from servers import DEADLINE_S, free_ports
@@ -30,34 +29,12 @@ SETTINGS: list[dict[str, Any]] = [
 """The best one depends on the load. With its defaults, a call waits for up to 0.1 s."""
 
 
-@attrs.frozen
-class Cluster:
-    processes: Sequence[subprocess.Popen[str]]
-
-    def closed_loop(self, operations: int, in_flight: int) -> Result:
-        """Make `operations` deposits at the leader. Each result is followed by a new call."""
-        deadline = time.monotonic() + DEADLINE_S
-        while time.monotonic() < deadline:
-            for process in self.processes:
-                assert process.stdin and process.stdout
-                print(operations, in_flight, file=process.stdin, flush=True)
-                if facts := json.loads(process.stdout.readline()):
-                    return Result(**facts)
-            time.sleep(0.05)
-        raise TimeoutError("PySyncObj has no leader")
-
-
 @contextlib.contextmanager
-def cluster(settings: dict[str, Any]) -> Iterator[Cluster]:
+def cluster(settings: dict[str, Any], syncs: bool) -> Iterator[callers.Callers]:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    with tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".") as name, contextlib.ExitStack() as stack:
-        processes = []
-        for own in addresses:
-            command = [sys.executable, __file__, json.dumps(settings), own, *sorted({*addresses} - {own})]
-            process = subprocess.Popen(command, cwd=name, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            processes.append(stack.enter_context(process))
-            stack.callback(process.kill)
-        yield Cluster(processes)
+    shared = [json.dumps(settings), json.dumps(syncs)]
+    with callers.running(__file__, [[*shared, own, *sorted({*addresses} - {own})] for own in addresses]) as processes:
+        yield callers.Callers(processes)
 
 
 class Bank(pysyncobj.SyncObj):
@@ -70,6 +47,39 @@ class Bank(pysyncobj.SyncObj):
     def deposit(self, account: str, amount: int) -> int:
         self.balances[account] = self.balances.get(account, 0) + amount
         return self.balances[account]
+
+
+class SyncedBank(Bank):
+    """
+    Syncs the journal once for each batch, as late as Raft allows. It overrides private methods of PySyncObj 0.3.17.
+
+    A follower syncs before it acknowledges entries. The leader syncs after it has sent them, so the disks work at the
+    same time. Term, vote and dumps stay unsynced.
+    """
+
+    def __init__(self, settings: dict[str, Any], own: str, others: list[str]) -> None:
+        # PySyncObj leaves attributes out of its dumps if they exist before its own __init__.
+        self._synced_index, self._has_sent = 0, False
+        super().__init__(settings, own, others)
+        self.addOnTickCallback(self._sync_what_was_sent)
+
+    def _sync(self) -> None:
+        if (index := self._SyncObj__getCurrentLogIndex()) != self._synced_index:
+            self._SyncObj__raftLog.flush()
+            self._synced_index = index
+
+    def _sync_what_was_sent(self) -> None:
+        if self._has_sent:
+            self._has_sent = False
+            self._sync()
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        super()._SyncObj__sendAppendEntries()
+        self._has_sent = True
+
+    def _SyncObj__sendNextNodeIdx(self, *args: object, **kwargs: object) -> None:
+        self._sync()
+        super()._SyncObj__sendNextNodeIdx(*args, **kwargs)
 
 
 def _closed_loop(bank: Bank, operations: int, in_flight: int) -> Result:
@@ -99,7 +109,6 @@ def _closed_loop(bank: Bank, operations: int, in_flight: int) -> Result:
 if __name__ == "__main__":
     # With these settings, it logs many errors about entries that it truncates.
     logging.disable()
-    server = Bank(json.loads(sys.argv[1]), sys.argv[2], sys.argv[3:])
+    server = (SyncedBank if json.loads(sys.argv[2]) else Bank)(json.loads(sys.argv[1]), sys.argv[3], sys.argv[4:])
     for line in sys.stdin:
-        facts = attrs.asdict(_closed_loop(server, *map(int, line.split()))) if server._isLeader() else None
-        print(json.dumps(facts), flush=True)
+        callers.answer(_closed_loop(server, *map(int, line.split())) if server._isLeader() else None)
