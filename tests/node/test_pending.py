@@ -12,10 +12,16 @@ from txraft.node.requests.pending import GATHER_TURNS, LARGE_BATCH, OnlyHere, Pr
 from txraft.testing.world.cluster import Cluster
 
 
+def gather(proposals, command):
+    outcome = Deferred()
+    proposals.add((command,), EntryKind.COMMAND, outcome)
+    return outcome
+
+
 def gathered(count: int) -> Proposals:
     proposals = Proposals()
     for _ in range(count):
-        proposals.gather(b"x")
+        gather(proposals, b"x")
     return proposals
 
 
@@ -38,7 +44,7 @@ def test_one_clients_commands_are_due_at_once():
 def test_a_growing_batch_waits_for_a_turn_without_proposals():
     proposals = gathered(2)
     assert not proposals.is_due(is_writing=False)
-    proposals.gather(b"x")
+    gather(proposals, b"x")
     assert not proposals.is_due(is_writing=False)
     assert proposals.is_due(is_writing=False)
 
@@ -48,7 +54,7 @@ def test_a_batch_waits_for_a_few_turns_only():
     waits = 0
     while not proposals.is_due(is_writing=False):
         waits += 1
-        proposals.gather(b"x")
+        gather(proposals, b"x")
     assert waits == GATHER_TURNS - 1
 
 
@@ -56,7 +62,7 @@ def test_a_small_batch_waits_for_the_end_of_a_write_and_a_large_one_does_not():
     proposals = gathered(LARGE_BATCH - 1)
     assert not proposals.is_due(is_writing=True)
     assert not proposals.is_due(is_writing=True)
-    proposals.gather(b"x")
+    gather(proposals, b"x")
     assert proposals.is_due(is_writing=True)
 
 
@@ -65,7 +71,7 @@ def test_the_next_batch_waits_again():
     assert not proposals.is_due(is_writing=False)
     proposals.take_gathered()
     proposals.appended(1, term=1)
-    proposals.gather(b"x")
+    gather(proposals, b"x")
     assert proposals.is_due(is_writing=False)
 
 
@@ -122,7 +128,7 @@ def test_refused_reads_are_no_longer_pending():
 def batch(*commands: bytes) -> tuple[Proposals, list[Deferred[Any]], list[object]]:
     """Proposals whose entries begin at index 1, their Deferreds, and a list of results and of lost indexes."""
     proposals, outcomes = Proposals(), []
-    deferreds = [proposals.gather(command) for command in commands]
+    deferreds = [gather(proposals, command) for command in commands]
     for deferred in deferreds:
         deferred.addCallbacks(outcomes.append, lambda failure: outcomes.append(failure.value.index))
     proposals.take_gathered()

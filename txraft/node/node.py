@@ -30,21 +30,19 @@ from twisted.python.failure import Failure
 from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.compat.moved import also_has_names_of
 from txraft.core.change import Change
-from txraft.core.errors import InvalidMessage, TwoHistories, UncommittedFull
+from txraft.core.errors import InvalidMessage, TwoHistories
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.errors import (
-    DiskFull,
     FatalError,
     HistoryDiffers,
     MachineError,
     NoSpace,
     OutdatedData,
-    Overloaded,
     ProtocolError,
     Refusal,
 )
@@ -69,9 +67,10 @@ from txraft.node.membership import PendingChanges
 from txraft.node.peer_versions import Upgrades
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
+from txraft.node.requests.intake import Intake
 from txraft.node.requests.keyed_commands import KeyedCommands
-from txraft.node.requests.pending import OnlyHere, Proposals, Reads, Waiter
-from txraft.node.requests.session import Repeating, Session, repeat_if_unknown
+from txraft.node.requests.pending import Proposals, Reads, Waiter
+from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.forking import IForker
@@ -111,8 +110,6 @@ class RaftNode(Service):
     """
 
     _log = Logger()
-    _reads_requested_of: Leader | None = None
-    """The leadership of this server that was last asked to confirm reads."""
     # What the last flush saw, to notice changes.
     _role: object = None
     _term_and_leader: tuple[object, ...] = ()
@@ -153,13 +150,17 @@ class RaftNode(Service):
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
-        self._reserved_by: Leader | None = None  # The leadership that has room for the gathered proposals.
         self._state = state = State(machine, self.sessions, code_of(type(machine)))
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
         self.watches = Watches(server, self.query, partial(self.read_many, ()))
+        self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
+        self._intake = Intake(
+            server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
+            self.replicas, self.deployments, self.succession,
+        )  # fmt: skip
         self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -228,12 +229,7 @@ class RaftNode(Service):
         """
         if type(command) is not bytes:
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
-        try:
-            self.reserve(len(command), len(command), 1, forward)
-        except Refusal as refusal:
-            self.meters.refused += 1
-            return fail(refusal)
-        return self._proposals.gather(command, EntryKind.COMMAND, forward)
+        return self._intake.propose(command, EntryKind.COMMAND, len(command), forward)
 
     def submit(self, command: bytes, waiter: Waiter) -> None:
         """
@@ -241,22 +237,12 @@ class RaftNode(Service):
 
         :raises Refusal: nothing was done, and `waiter` isn't called.
         """
-        try:
-            self.reserve(len(command), len(command), 1, True)
-        except Refusal:
-            self.meters.refused += 1
-            raise
-        self._proposals.add((command,), EntryKind.COMMAND, waiter)
+        self._intake.submit((command,), EntryKind.COMMAND, len(command), len(command), waiter)
 
     def submit_in_session(self, entry: bytes, longest: int, waiter: Waiter) -> None:
         """Like `submit`, for one entry of `propose_session_entries`. Its result may be a `Failure`."""
-        try:
-            self.reserve(len(entry), longest, 1, True)
-        except Refusal:
-            self.meters.refused += 1
-            raise
-        again = partial(self._repeat, [entry], self._server.forward_deadline())
-        self._proposals.add((entry,), EntryKind.SESSION, Repeating(waiter, again))
+        repeating = Repeating(waiter, self._intake.repetition([entry]))
+        self._intake.submit((entry,), EntryKind.SESSION, len(entry), longest, repeating)
 
     def propose_many(self, commands: Sequence[bytes], forward: bool = True) -> Deferred[Any]:
         """
@@ -270,15 +256,7 @@ class RaftNode(Service):
             return succeed([])
         if {*map(type, commands)} != {bytes}:
             raise TypeError("a command is bytes")
-        return self._propose_all(commands, EntryKind.COMMAND, max(map(len, commands)), forward)
-
-    def _propose_all(self, entries: Sequence[bytes], kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
-        try:
-            self.reserve(sum(map(len, entries)), longest, len(entries), forward)
-        except Refusal as refusal:
-            self.meters.refused += len(entries)
-            return fail(refusal)
-        return self._proposals.gather_many(entries, kind, forward)
+        return self._intake.propose_many(commands, EntryKind.COMMAND, max(map(len, commands)), forward)
 
     def open_session(self, forward: bool = True) -> Deferred[Session]:
         """Open a session, in which a command can be repeated safely. Fails like `propose`."""
@@ -323,101 +301,25 @@ class RaftNode(Service):
 
     def propose_session_entries(self, entries: list[bytes], longest: int, forward: bool) -> Deferred[Any]:
         """Replicate entries of the kind SESSION. See `propose_in_sessions`."""
-        outcome = self._propose_all(entries, EntryKind.SESSION, longest, forward)
+        outcome = self._intake.propose_many(entries, EntryKind.SESSION, longest, forward)
         if forward:
-            outcome.addErrback(partial(self._repeat, entries, self._server.forward_deadline()))
+            outcome.addErrback(self._intake.repetition(entries))
         return outcome
 
     def propose_check_entry(self, entry: bytes, forward: bool) -> Deferred[Any]:
         """Replicate an entry of the kind CHECK, also on a quarantined server. Fires with its index."""
-        try:
-            self.reserve(len(entry), 0, 1, forward, needs_state=False)
-        except Refusal as refusal:
-            return fail(refusal)
-        return self._proposals.gather(entry, EntryKind.CHECK, forward)
-
-    def _repeat(self, entries: list[bytes], deadline: float, failure: Failure) -> Any:
-        def again() -> Deferred[Any]:
-            self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
-            return self._proposals.gather_many(entries, EntryKind.SESSION)
-
-        return repeat_if_unknown(failure, again, self._clock, deadline)
+        return self._intake.propose(entry, EntryKind.CHECK, 0, forward)
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
-        """
-        Make room for `count` commands of `size` bytes in all, and arm the flush that appends or forwards them.
-
-        :param longest: the bytes of the longest command.
-        :param needs_state: whether the results come from this server's state, which a quarantine forbids.
-        :raises Refusal: the commands can't be taken; nothing was done.
-        """
-        raft = self._server.running_raft(longest)
-        if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
-            raise self._refusal(raft)
-        leader = raft.role
-        if not isinstance(leader, Leader):
-            if not forward or raft.is_outside:
-                raise self._server.not_leader(raft)
-            self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
-            self._server.arm_flush()
-            return
-        if self._server.holds_commands and self._server.is_on_standby:
-            raise self._refusal(raft)
-        if leader is not self._reserved_by:
-            self._forwarder.set_aside(raft)
-            self._reserved_by = leader
-        if self._disk_room.problem:
-            raise DiskFull(self._disk_room.problem)
-        if self.snapshots.limit.is_reached:
-            raise Overloaded("snapshot_log_limit", self.settings.snapshot_log_limit)
-        try:
-            leader.reserve(size, count)
-        except UncommittedFull:
-            raise Overloaded("max_uncommitted_bytes", self.settings.max_uncommitted_bytes) from None
-        self._server.arm_flush()
+        """Check the limits for `count` commands of `size` bytes in all. See `Intake.reserve`."""
+        self._intake.reserve(size, longest, count, forward, needs_state)
 
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all clients: it isn't running, is on standby, or is quarantined. Else None."""
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
-        return self._refusal(raft) if self._server.is_quarantined or self._server.is_on_standby else None
-
-    def _refusal(self, raft: Raft) -> Refusal:
-        """Return why this server's state gives no results."""
-        return (self.replicas if self._server.is_quarantined else self.deployments).refusal(raft)
-
-    def _append_proposals(self, raft: Raft) -> None:
-        """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
-        role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
-        if not isinstance(role, Leader):
-            self._forwarder.set_aside(raft)
-            self._forwarder.send_proposals(raft)
-            return
-        if role.reconfiguration.transfer_to or self.succession.planned or self.upgrades.holds_commands:
-            return
-        if self._server.holds_commands:
-            if self._server.is_unconfirmed:
-                # This may last until an operator comes. In the outbox, proposals have a deadline.
-                self._forwarder.set_aside(raft)
-            return
-        if role is not self._reserved_by:
-            self._forwarder.set_aside(raft)
-        if outbox.size:
-            self._forwarder.send_proposals(raft)
-        if outbox.size or not self._proposals.gathered_count:
-            return
-        if self._proposals.is_due(is_writing):
-            first_index = raft.log.last_index + 1
-            for kind, commands in self._proposals.take_gathered():
-                role.propose(commands, kind)
-            self._proposals.appended(first_index, raft.term)
-            if self._forwarder.accepted:
-                self._forwarder.appended(role, first_index)
-            if self.succession.speed.wants_probe:
-                self.succession.begin_probe(role)
-        elif not is_writing:
-            self._server.arm_flush()
+        return self._intake.refusal(raft) if self._server.is_quarantined or self._server.is_on_standby else None
 
     # -- reads
 
@@ -433,7 +335,7 @@ class RaftNode(Service):
 
         :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
         """
-        return self._read((request,), False, forward)
+        return self._intake.read((request,), False, forward)
 
     def read_many(self, requests: Sequence[bytes], forward: bool = True) -> Deferred[Any]:
         """
@@ -442,7 +344,7 @@ class RaftNode(Service):
         Fails like `read`, but an exception that `query` raised takes the place of its answer. `requests` may be empty:
         then this fires with [] once the leadership is confirmed.
         """
-        return self._read(requests, True, forward)
+        return self._intake.read(requests, True, forward)
 
     def catch_up(self) -> Deferred[Any]:
         """
@@ -450,54 +352,16 @@ class RaftNode(Service):
 
         This is for the table of users. It also works while the machine's state may give no results.
         """
-        return self._read((), True, True, needs_state=False)
+        return self._intake.read((), True, True, needs_state=False)
 
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
         """Do what `read` does, without a Deferred. See `submit`."""
-        self._add_read((request,), len(request), False, waiter)
-
-    def _read(self, requests: Sequence[bytes], is_many: bool, forward: bool, needs_state: bool = True) -> Deferred[Any]:
-        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
-        try:
-            self._add_read(requests, max(map(len, requests), default=0), is_many, waiter, needs_state)
-        except Refusal as refusal:
-            return fail(refusal)
-        return waiter
-
-    def _add_read(
-        self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter, needs_state: bool = True
-    ) -> None:
-        limit = self.settings.max_pending_reads
-        try:
-            raft = self._server.running_raft(longest)
-            if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
-                raise self._refusal(raft)
-            if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
-                raise self._server.not_leader(raft)
-            if self._reads.count and self._reads.count + len(requests) > limit:
-                raise Overloaded("max_pending_reads", limit)
-        except Refusal:
-            self.meters.reads_refused += len(requests)
-            raise
-        self._server.arm_flush()
-        self._reads.add(requests, is_many, waiter)
+        self._intake.submit_read((request,), len(request), False, waiter)
 
     def end_reads(self, refusal: Refusal) -> None:
         """Fail all reads and watches, because this server's state must not answer them."""
         self._reads.refuse_all(refusal)
         self.watches.end(refusal)
-
-    def _request_reads(self, raft: Raft) -> None:
-        """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that one."""
-        reads, role = self._reads, raft.role
-        if not isinstance(role, Leader):
-            reads.refuse_new(partial(self._server.not_leader, raft))
-        is_new = reads.take_new(self._server.forward_deadline()) is not None
-        if not isinstance(role, Leader):
-            self._forwarder.request_reads(raft, is_new)
-        elif reads.are_asked and (is_new or role is not self._reads_requested_of):
-            self._reads_requested_of = role
-            raft.request_read(reads.last_id)
 
     # -- operators
 
@@ -562,7 +426,7 @@ class RaftNode(Service):
         # Earlier proposals come first in the log. Update the time, or their leases would end up to one tick early.
         self._set_time(raft)
         self.upgrades.propose(raft)
-        self._append_proposals(raft)
+        self._intake.append_proposals(raft)
 
     def take_snapshot(self) -> Deferred[Snapshot]:
         """
@@ -630,7 +494,7 @@ class RaftNode(Service):
             belonging = Belonging(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
             self.snapshots.receiver.offered = belonging.store_id
-            self._disk_room, self._peer_disks = DiskRoom(self._store, self._clock), PeerDisks(raft)
+            self._peer_disks = PeerDisks(raft)
             self._transport.set_history(
                 # Without syncs, a power failure loses data, which the operator has accepted.
                 None if self._store.status().unsafe else (raft.durable_state.term, raft.log.durable_index),
@@ -877,9 +741,9 @@ class RaftNode(Service):
         if self._has_chores and (proposals or forwarder.outbox):
             forwarder.expire(raft)
         if proposals.gathered_count or forwarder.outbox.size:
-            self._append_proposals(raft)
+            self._intake.append_proposals(raft)
         if reads.new or (self._has_chores and reads):
-            self._request_reads(raft)
+            self._intake.request_reads(raft)
         ready = raft.ready()
         for receiver, message in ready.messages:
             self._transport.send(receiver, message)

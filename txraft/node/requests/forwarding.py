@@ -277,7 +277,7 @@ class Forwarder:
     def __init__(
         self, server: LocalServer, proposals: Proposals, reads: Reads, reserve: Callable[..., None], rng: random.Random
     ) -> None:
-        """:param reserve: see `RaftNode.reserve`."""
+        """:param reserve: see `Intake.reserve`."""
         settings = server.settings
         self.has_news = False
         self._retry_s = settings.heartbeat_rpc_timeout / 1000

@@ -54,7 +54,7 @@ class OnlyHere(Deferred[Any]):
 
 
 @dataclass(slots=True, eq=False)
-class _Many:
+class Many:
     """The waiter for several commands that were proposed together. `results` are those of the first ones so far."""
 
     missing: int
@@ -62,16 +62,16 @@ class _Many:
     results: list[object] = field(default_factory=list)
 
 
-_Waiter = Waiter | _Many
+_Waiter = Waiter | Many
 
 
 def _count(waiter: _Waiter) -> int:
     """How many entries the waiter still waits for."""
-    return waiter.missing if isinstance(waiter, _Many) else 1
+    return waiter.missing if isinstance(waiter, Many) else 1
 
 
 def _deferred(waiter: _Waiter) -> Waiter:
-    return waiter.deferred if isinstance(waiter, _Many) else waiter
+    return waiter.deferred if isinstance(waiter, Many) else waiter
 
 
 def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
@@ -153,7 +153,7 @@ class _Appended:
         start, waited_s = at, self._meters.seconds() - self._began
         while waiters and at < stop:
             waiter = waiters[0]
-            if isinstance(waiter, _Many):
+            if isinstance(waiter, Many):
                 part = results[at : at + waiter.missing]
                 waiter.results += part
                 waiter.missing -= len(part)
@@ -211,22 +211,12 @@ class Proposals:
     def __bool__(self) -> bool:
         return bool(self._gathered or self._appended)
 
-    def gather(self, command: bytes, kind: EntryKind = EntryKind.COMMAND, forward: bool = True) -> Deferred[Any]:
-        """
-        Add a command to the next batch. Fires with its result.
-
-        :param forward: whether another leader may get the command if this server stops leading before it is appended.
-        """
-        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
-        self.add((command,), kind, waiter)
-        return waiter
-
     def gather_many(
         self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, forward: bool = True
     ) -> Deferred[Any]:
         """Add several commands to the next batch, next to each other. Fires with the list of their results."""
         waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
-        self.add(commands, kind, _Many(len(commands), waiter))
+        self.add(commands, kind, Many(len(commands), waiter))
         return waiter
 
     def add(self, commands: Sequence[bytes], kind: EntryKind, waiter: _Waiter) -> None:

@@ -1,0 +1,227 @@
+"""
+The way of a request into the core: whether this server takes it, and when the core gets it.
+
+Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. They only check the limits and
+gather the request. The next flush gives the core all that was gathered, so that one message and one sync carry it all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred, fail
+from twisted.python.failure import Failure
+
+from txraft.core.errors import UncommittedFull
+from txraft.core.leader import Leader
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
+from txraft.core.raft import Raft
+from txraft.errors import DiskFull, Overloaded, Refusal
+from txraft.node.deployments.rules import Deployments
+from txraft.node.diagnosis.disk_space import DiskRoom
+from txraft.node.leadership import Succession
+from txraft.node.local_server import LocalServer
+from txraft.node.peer_versions import Upgrades
+from txraft.node.replicas.comparison import Replicas
+from txraft.node.requests.forwarding import Forwarder
+from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Waiter
+from txraft.node.requests.session import repeat_if_unknown
+from txraft.node.snapshots.keeper import SnapshotKeeper
+
+_CHECK = EntryKind.CHECK
+
+
+@attrs.define(eq=False)
+class Intake:
+    """Takes or refuses the proposals and reads of one server. The arguments are what can refuse or delay one."""
+
+    _server: LocalServer
+    _proposals: Proposals
+    _reads: Reads
+    _forwarder: Forwarder
+    _disk_room: DiskRoom
+    _snapshots: SnapshotKeeper
+    _upgrades: Upgrades
+    _replicas: Replicas
+    _deployments: Deployments
+    _succession: Succession
+    _reserved_by: Leader | None = None
+    """The leadership of this server that has counted the gathered proposals towards its limit."""
+    _reads_requested_of: Leader | None = None
+    """The leadership of this server that was last asked to confirm reads."""
+
+    # -- proposals
+
+    def submit(
+        self,
+        entries: Sequence[bytes],
+        kind: EntryKind,
+        size: int,
+        longest: int,
+        waiter: Waiter | Many,
+        forward: bool = True,
+    ) -> None:
+        """
+        Add entries of `size` bytes in all to the next batch, next to each other. `waiter` is called in a later flush.
+
+        :param longest: the bytes of the longest command in them, for `max_command_bytes`.
+        :raises Refusal: nothing was done, and `waiter` isn't called.
+        """
+        # A check is the cluster's own entry. It must pass a quarantine, which only a check can end.
+        is_of_client = kind is not _CHECK
+        try:
+            self.reserve(size, longest, len(entries), forward, is_of_client)
+        except Refusal:
+            self._proposals.meters.refused += len(entries) if is_of_client else 0
+            raise
+        self._proposals.add(entries, kind, waiter)
+
+    def propose(self, entry: bytes, kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
+        """Like `submit`, for one entry. Fires with its result, and a refusal fails it."""
+        outcome: Deferred[Any] = Deferred() if forward else OnlyHere()
+        try:
+            self.submit((entry,), kind, len(entry), longest, outcome, forward)
+        except Refusal as refusal:
+            return fail(refusal)
+        return outcome
+
+    def propose_many(self, entries: Sequence[bytes], kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
+        """Like `propose`, for several entries. Fires with the list of their results."""
+        outcome: Deferred[Any] = Deferred() if forward else OnlyHere()
+        try:
+            self.submit(entries, kind, sum(map(len, entries)), longest, Many(len(entries), outcome), forward)
+        except Refusal as refusal:
+            return fail(refusal)
+        return outcome
+
+    def repetition(self, entries: list[bytes]) -> Callable[[Failure], Any]:
+        """Return an errback that proposes a session's entries again while their outcome is unknown."""
+        return partial(self._repeat, entries, self._server.forward_deadline())
+
+    def _repeat(self, entries: list[bytes], deadline: float, failure: Failure) -> Any:
+        def again() -> Deferred[Any]:
+            # Not `submit`: the client's request was taken, so a refusal now doesn't count as a refused request.
+            self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
+            return self._proposals.gather_many(entries, EntryKind.SESSION)
+
+        return repeat_if_unknown(failure, again, self._server.clock, deadline)
+
+    def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
+        """
+        Reserve space for `count` commands of `size` bytes in all, and arm the flush that appends or forwards them.
+
+        :param longest: the bytes of the longest command.
+        :param needs_state: whether the results come from this server's state, which a quarantine forbids.
+        :raises Refusal: the commands can't be taken; nothing was done.
+        """
+        raft = self._server.running_raft(longest)
+        if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
+            raise self.refusal(raft)
+        leader = raft.role
+        if not isinstance(leader, Leader):
+            if not forward or raft.is_outside:
+                raise self._server.not_leader(raft)
+            self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
+            self._server.arm_flush()
+            return
+        if self._server.holds_commands and self._server.is_on_standby:
+            raise self.refusal(raft)
+        if leader is not self._reserved_by:
+            # This leadership hasn't counted what was gathered before it. The outbox passes that in under its limits.
+            self._forwarder.set_aside(raft)
+            self._reserved_by = leader
+        if self._disk_room.problem:
+            raise DiskFull(self._disk_room.problem)
+        if self._snapshots.limit.is_reached:
+            raise Overloaded("snapshot_log_limit", self._server.settings.snapshot_log_limit)
+        try:
+            leader.reserve(size, count)
+        except UncommittedFull:
+            raise Overloaded("max_uncommitted_bytes", self._server.settings.max_uncommitted_bytes) from None
+        self._server.arm_flush()
+
+    def refusal(self, raft: Raft) -> Refusal:
+        """Return why this server's state gives no results."""
+        return (self._replicas if self._server.is_quarantined else self._deployments).refusal(raft)
+
+    def append_proposals(self, raft: Raft) -> None:
+        """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
+        role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
+        if not isinstance(role, Leader):
+            self._forwarder.set_aside(raft)
+            self._forwarder.send_proposals(raft)
+            return
+        if role.reconfiguration.transfer_to or self._succession.planned or self._upgrades.holds_commands:
+            return
+        if self._server.holds_commands:
+            if self._server.is_unconfirmed:
+                # This may last until an operator comes. In the outbox, proposals have a deadline.
+                self._forwarder.set_aside(raft)
+            return
+        if role is not self._reserved_by:
+            self._forwarder.set_aside(raft)
+        if outbox.size:
+            self._forwarder.send_proposals(raft)
+        if outbox.size or not self._proposals.gathered_count:
+            return
+        if self._proposals.is_due(is_writing):
+            first_index = raft.log.last_index + 1
+            for kind, commands in self._proposals.take_gathered():
+                role.propose(commands, kind)
+            self._proposals.appended(first_index, raft.term)
+            if self._forwarder.accepted:
+                self._forwarder.appended(role, first_index)
+            if self._succession.speed.wants_probe:
+                self._succession.begin_probe(role)
+        elif not is_writing:
+            self._server.arm_flush()
+
+    # -- reads
+
+    def read(self, requests: Sequence[bytes], is_many: bool, forward: bool, needs_state: bool = True) -> Deferred[Any]:
+        """Like `submit_read`, with a Deferred. A refusal fails it."""
+        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
+        try:
+            self.submit_read(requests, max(map(len, requests), default=0), is_many, waiter, needs_state)
+        except Refusal as refusal:
+            return fail(refusal)
+        return waiter
+
+    def submit_read(
+        self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter, needs_state: bool = True
+    ) -> None:
+        """
+        Add queries to the next round of reads. Every read of this server comes through here.
+
+        :param is_many: whether `waiter` gets a list of answers, or the answer to the one request.
+        :raises Refusal: nothing was done, and `waiter` isn't called.
+        """
+        limit = self._server.settings.max_pending_reads
+        try:
+            raft = self._server.running_raft(longest)
+            if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
+                raise self.refusal(raft)
+            if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
+                raise self._server.not_leader(raft)
+            if self._reads.count and self._reads.count + len(requests) > limit:
+                raise Overloaded("max_pending_reads", limit)
+        except Refusal:
+            self._proposals.meters.reads_refused += len(requests)
+            raise
+        self._server.arm_flush()
+        self._reads.add(requests, is_many, waiter)
+
+    def request_reads(self, raft: Raft) -> None:
+        """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that one."""
+        reads, role = self._reads, raft.role
+        if not isinstance(role, Leader):
+            reads.refuse_new(partial(self._server.not_leader, raft))
+        is_new = reads.take_new(self._server.forward_deadline()) is not None
+        if not isinstance(role, Leader):
+            self._forwarder.request_reads(raft, is_new)
+        elif reads.are_asked and (is_new or role is not self._reads_requested_of):
+            self._reads_requested_of = role
+            raft.request_read(reads.last_id)
