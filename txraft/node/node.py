@@ -71,6 +71,7 @@ from txraft.node.requests.intake import Intake
 from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
+from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.forking import IForker
@@ -157,6 +158,7 @@ class RaftNode(Service):
         self.watches = Watches(server, self.query, partial(self.read_many, ()))
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
+        self.stale_reads = StaleReads(server, self.query, self.upgrades, self.snapshots.receiver, self.why_not_serving)
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.replicas, self.deployments, self.succession,
@@ -670,6 +672,7 @@ class RaftNode(Service):
             self.migrations.tick(raft)
             self.keyed.tick()
             self.succession.tick(raft)
+            self.stale_reads.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.

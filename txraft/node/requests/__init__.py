@@ -1,1 +1,1 @@
-"""Requests of clients, from their arrival to their answer: waiting, forwarding to the leader, sessions and watches."""
+"""Requests of clients, from their arrival to their answer: waiting, forwarding, sessions, watches and stale reads."""

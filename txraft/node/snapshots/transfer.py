@@ -270,6 +270,11 @@ class SnapshotReceiver:
     _said_at: float = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
     _restoring: DeferredLock = attrs.field(factory=DeferredLock)
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a snapshot that has arrived is being read, to become the state."""
+        return self._restoring.locked
+
     def accept(self, sender: str, offer: Snapshot) -> Deferred[Any]:
         """
         Answer the offer of a snapshot; see `ITransport.start`. Fires with the `IPartialSnapshot` to fill.

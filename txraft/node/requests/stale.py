@@ -1,0 +1,164 @@
+"""
+Stale reads: a server answers a query from its own state, and sends no message for it.
+
+The answer may be old, but it is never wrong: it comes from a state that the cluster has had. So a server refuses while
+its state is in doubt, and until it has caught up once since its start. Before that, the state may be the empty one.
+
+The age of the state is the time since the server has heard from a leader, or as a leader from a majority. A message
+counts only when the server has applied what was committed at its arrival. Otherwise a server that returns after an hour
+would look fresh at the first heartbeat.
+
+The age bounds nothing for certain, because a message may have been under way for long. No rule of Raft depends on it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from twisted.logger import Logger
+
+from txraft.core.follower import Follower
+from txraft.core.leader import Leader
+from txraft.core.quorum import committed_index
+from txraft.core.raft import Raft
+from txraft.errors import Overloaded, Refusal, Stopped
+from txraft.node.local_server import LocalServer
+from txraft.node.peer_versions import Upgrades
+from txraft.node.requests.pending import Waiter, answer_of
+from txraft.node.snapshots.transfer import SnapshotReceiver
+
+_NEVER = -(1 << 62)
+
+_log = Logger()
+
+
+class _Contact(NamedTuple):
+    """At this time or later, the leader of `term` had committed everything up to `commit_index`."""
+
+    at_ms: int
+    term: int
+    commit_index: int
+
+
+class _Age:
+    """
+    Finds out how old this server's state is. It looks at the core after each tick, so a message costs nothing.
+
+    The core counts silence in ticks, but a process that was paused for an hour makes up only a few. So this notes the
+    clock's time, and takes that of the previous tick: the message has come after it.
+
+    :ivar current_at_ms: when this server has last known its state to be current; `_NEVER` if it hasn't since its start.
+    :ivar ticked_at_ms: the time of the last tick.
+    """
+
+    def __init__(self) -> None:
+        self.current_at_ms = self.ticked_at_ms = _NEVER
+        self._heard_at_ms: dict[str, int] = {}
+        self._unapplied: _Contact | None = None
+
+    def tick(self, raft: Raft, now_ms: int) -> None:
+        contact = self._contact(raft, now_ms)
+        self.ticked_at_ms = now_ms
+        # The oldest contact stays until it is applied. Under load, the newest one never is.
+        contact = self._unapplied = self._unapplied or contact
+        if contact is None or not raft.is_restored or raft.applied_index < contact.commit_index:
+            return
+        # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
+        if (raft.log.term(raft.applied_index) or 0) >= contact.term:
+            self.current_at_ms, self._unapplied = max(self.current_at_ms, contact.at_ms), None
+
+    def _contact(self, raft: Raft, now_ms: int) -> _Contact | None:
+        role = raft.role
+        if isinstance(role, Leader):
+            heard = {raft.server_id: now_ms}
+            for server_id, peer in role.progress.items():
+                is_new = peer.has_answered and peer.silent_ticks <= 1
+                heard[server_id] = self.ticked_at_ms if is_new else self._heard_at_ms.get(server_id, _NEVER)
+            self._heard_at_ms = heard
+            return _Contact(committed_index(raft.membership, heard.__getitem__), raft.term, raft.commit_index)
+        if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.elapsed_ticks <= 1:
+            return _Contact(self.ticked_at_ms, raft.term, max(role.leader_commit, raft.commit_index))
+        return None
+
+
+class StaleReads:
+    """The stale reads of one server. None of its methods asks which user a client is."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        query: Callable[[bytes], object],
+        upgrades: Upgrades,
+        receiver: SnapshotReceiver,
+        why_not_serving: Callable[[], Refusal | None],
+    ) -> None:
+        self._server, self._clock, self._query = server, server.clock, query
+        self._switching, self._receiver, self._why_not_serving = upgrades.switching, receiver, why_not_serving
+        self._age = _Age()
+        self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
+
+    def tick(self, raft: Raft) -> None:
+        """Call this after each tick of the core."""
+        self._age.tick(raft, int(self._clock.seconds() * 1000))
+
+    @property
+    def is_tick_due(self) -> bool:
+        """Whether the server has work that waits for the end of this turn."""
+        return self._clock.seconds() - self._age.ticked_at_ms / 1000 > self._server.settings.tick_s
+
+    def answer(self, request: bytes, max_age_ms: int) -> object:
+        """Return the machine's answer now. Or return the `Refusal`, or the exception that the machine has raised."""
+        try:
+            self._require_fit(self._server.running_raft(len(request)), max_age_ms)
+        except Refusal as refusal:
+            return refusal
+        return answer_of(self._query, request)
+
+    def _require_fit(self, raft: Raft, max_age_ms: int) -> None:
+        """:raises Refusal: this server must not answer. A client tries another one after `NotLeader` or `Stopped`."""
+        server, current_at_ms = self._server, self._age.current_at_ms
+        if (refusal := self._why_not_serving()) is not None:
+            raise refusal
+        if raft.is_outside:
+            raise Stopped("this server is not a member of a cluster")
+        if not raft.is_restored or self._receiver.is_restoring:
+            raise Stopped("this server restores its state from a snapshot")
+        if not server.can_serve or current_at_ms == _NEVER:
+            raise Stopped("this server has yet to catch up with a leader")
+        if self._switching is not None and self._switching.pending_index:
+            raise Stopped("this server migrates its state to a new class")
+        if (age_ms := self._clock.seconds() * 1000 - current_at_ms) > max_age_ms:
+            raise Stopped(
+                f"this server was last up to date with a leader {age_ms / 1000:.3f} s ago, "
+                f"and max_age is {max_age_ms / 1000:g} s"
+            )
+
+    def submit(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
+        """
+        Give `waiter` what `answer` returns, at the end of this turn or later.
+
+        A client can send thousands of slow queries at once. They are answered in slices, so that no heartbeat is late.
+        """
+        limit = self._server.settings.max_pending_reads
+        if len(self._waiting) >= limit:
+            waiter.errback(Overloaded("max_pending_reads", limit))
+            return
+        self._waiting.append((request, max_age_ms, waiter))
+        if len(self._waiting) == 1:
+            self._clock.callLater(0, self._answer_slice)
+
+    def _answer_slice(self) -> None:
+        deadline = self._clock.seconds() + self._server.settings.apply_slice_ms / 1000
+        while self._waiting:
+            request, max_age_ms, waiter = self._waiting.popleft()
+            answer = self.answer(request, max_age_ms)
+            with _log.failuresHandled("cannot deliver an answer"):
+                if isinstance(answer, Exception):
+                    waiter.errback(answer)
+                else:
+                    waiter.callback(answer)
+            if self._waiting and self._clock.seconds() >= deadline:
+                self._clock.callLater(0, self._answer_slice)
+                return
