@@ -1,7 +1,7 @@
 """
-What operators do with several machines: docs/operate.md, backup.md, raftcore.md, lost-servers.md and snapshots.md.
+What operators do with several hosts, as docs/operate.md and the pages around it say.
 
-The machines are addresses of the loopback network, so that ports are the usual ones; all else is as it stands there.
+The hosts are addresses of the loopback network, so that ports are the usual ones; all else is as it stands there.
 """
 
 from __future__ import annotations
