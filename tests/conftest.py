@@ -15,6 +15,7 @@ import hypothesis
 import pytest
 from twisted.logger import LogEvent, globalLogPublisher
 
+from tests.rig.coverage.watch import observe_simulations
 from tests.support.processes import ROOT
 from tests.support.readme import Shell, make_shell
 
@@ -26,6 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    observe_simulations()
     # Otherwise, each of hundreds of servers compiles txraft anew.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

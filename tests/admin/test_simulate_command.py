@@ -15,13 +15,15 @@ import sys
 
 import pytest
 
+from tests.rig import simulate
+from tests.rig.coverage import EVERYTHING, missing
 from tests.support.processes import ROOT, environment
 from tests.support.readme import blocks, command
 from txraft.admin.cli.raftctl import main
 from txraft.core.follower import Follower
 from txraft.testing.campaign import ledger_totals
-from txraft.testing.coverage import EVERYTHING, missing
 from txraft.testing.shrinking import failure_of, parse_script
+from txraft.testing.simulation import Simulation, run_seed
 
 
 @pytest.fixture(scope="module")
@@ -58,8 +60,10 @@ def test_the_ledger_names_the_seeds_that_failed(tmp_path, monkeypatch):
     assert json.loads(ledger.read_text())["failed_seeds"] == {"0": "StateDiverged: two replicas differ in a result"}
 
 
-def test_simulate_names_what_was_never_reached(two_seeds):
-    output, ledger = two_seeds
+def test_our_own_simulation_names_what_was_never_reached(tmp_path, capsys):
+    ledger = tmp_path / "ledger.jsonl"
+    assert simulate.main(["--seeds", "1", "--jobs", "1", "--ledger", str(ledger)]) == 0
+    output = capsys.readouterr().out
     names = missing(ledger_totals(ledger).reached)
     assert re.findall(r"^ *never +(.*)$", output, re.MULTILINE) == names
     assert f"{len(EVERYTHING) - len(names)} of {len(EVERYTHING)} outcomes and rows" in output
@@ -184,10 +188,12 @@ def test_a_machine_that_cannot_be_simulated_is_refused_in_one_line(capsys):
         assert error.count("\n") == 1, error
 
 
-def test_coverage_is_shown_only_for_the_built_in_machine(two_seeds, capsys):
-    assert "never" in two_seeds[0]
-    assert main(["simulate", "--seeds", "1", "--jobs", "1", "--machine", "kv"]) == 0
-    assert "never" not in capsys.readouterr().out
+def test_a_run_without_an_observer_is_the_same_run_and_has_the_rows_of_its_checks(monkeypatch):
+    observed = run_seed(1, "calm")
+    monkeypatch.setattr(Simulation, "make_observer", None)
+    plain = run_seed(1, "calm")
+    assert plain.digest == observed.digest
+    assert plain.reached.items() < observed.reached.items()
 
 
 def test_contradictory_or_unknown_options_are_usage_errors(capsys):

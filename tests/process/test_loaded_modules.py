@@ -1,11 +1,11 @@
-"""A server loads only what its configuration needs, and a user's code finds Twisted whole."""
+"""A server loads only what its configuration needs."""
 
 import signal
 import sys
 
 import pytest
 
-from tests.support.processes import ROOT, ask, free_ports, run, started, wait_until
+from tests.support.processes import ask, free_ports, run, started, wait_until
 
 pytestmark = pytest.mark.process
 
@@ -18,16 +18,8 @@ def tell(*_):
 signal.signal(signal.SIGUSR2, tell)
 {RUN}
 """
-TELLS_TLS = f"""
-import atexit
-def tell():
-    from twisted.internet import interfaces, reactor
-    print("has TLS:", interfaces.IReactorSSL.providedBy(reactor))
-atexit.register(tell)
-{RUN}
-"""
 NEEDLESS = """
-OpenSSL cryptography service_identity bcrypt lupa prometheus_client treq shtab twisted.conch twisted.web.client
+lupa prometheus_client treq shtab twisted.conch twisted.web.client
 txraft.admin.manhole txraft.client txraft.net.tls txraft.parts txraft.testing txraft.typed
 """
 
@@ -53,18 +45,3 @@ def test_a_plain_server_has_not_loaded_what_it_does_not_use(has_admin, tmp_path)
     assert "txraft.kv.server.protocol" in loaded
     needless = {*NEEDLESS.split(), *(() if has_admin else ("twisted.web", "txraft.admin.http"))}
     assert needless & {*loaded} == set()
-
-
-@pytest.mark.parametrize(
-    ("arguments", "has_tls"),
-    [
-        ("raftcore", False),
-        ("raftcore --set state_machine=bank:Bank", True),
-        ("--logger a_users.logger raftcore", True),
-    ],
-)
-def test_twisted_keeps_its_tls_if_the_process_runs_code_of_a_user(arguments, has_tls, tmp_path):
-    command = [sys.executable, "-c", TELLS_TLS, *arguments.split(), "--check-config"]
-    (tmp_path / "a_users.py").write_text("logger = None\n")
-    done = run(command, tmp_path, str(ROOT / "examples" / "bank"), str(tmp_path))
-    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, f"has TLS: {has_tls}"), done.stderr

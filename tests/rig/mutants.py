@@ -205,9 +205,11 @@ def _child(mutant: Mutant, seeds: int, quick: bool) -> int:
         return _run_test(mutant.test, finder)
     from twisted.logger import globalLogBeginner
 
+    from tests.rig.coverage.watch import observe_simulations
     from txraft.testing.faults.profiles import ALL
     from txraft.testing.simulation import run_seed
 
+    observe_simulations()
     if not finder.has_planted:
         raise RuntimeError(f"{mutant.where} was not loaded")
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)

@@ -22,8 +22,9 @@ import time
 import tomllib
 from collections.abc import Callable, Iterable, Sequence
 
+from tests.rig.coverage import missing
+from tests.rig.coverage.watch import observe_simulations
 from txraft.testing.campaign import Totals, be_quiet
-from txraft.testing.coverage import missing
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.simulation import Options, Report, run_options
 
@@ -106,7 +107,7 @@ class Campaign:
         self._tried.update(seeds)
         for (profile, number), outcome in zip(seeds, self._run_all(seeds), strict=True):
             if isinstance(outcome, str):
-                self.failures.append(f"raftctl simulate --profile {profile} --seed {number}: {outcome}")
+                self.failures.append(f"python -m tests.rig.simulate --profile {profile} --seed {number}: {outcome}")
                 continue
             new = [name for name in self.missing if outcome[0].reached.get(name)]
             if new and number >= FIRST[profile]:
@@ -115,6 +116,7 @@ class Campaign:
 
 
 def _run(seed: Seed) -> Outcome:
+    observe_simulations()
     profile, number = seed
     began = time.process_time()
     try:

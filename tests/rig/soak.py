@@ -102,7 +102,7 @@ def seeds(stage: Stage) -> str:
     """Simulated clusters, from seeds that have never run."""
     first = random.randrange(10**6, 10**12)
     arguments = (f"--first-seed={first}", f"--minutes={stage.left_s / 60}", f"--scripts={OUTPUT}")
-    output = stage.run(sys.executable, "-m", "txraft.admin.cli.raftctl", "simulate", *arguments)
+    output = stage.run(sys.executable, "-m", "tests.rig.simulate", *arguments)
     totals = dict(re.findall(r"^(seeds|violations) +([\d,]+)", output, re.MULTILINE))
     return f"{totals.get('seeds', 0)} seeds from {first}, {totals.get('violations', 'unknown')} violations"
 

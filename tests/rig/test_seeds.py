@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tests.rig.coverage import EVERYTHING
 from tests.rig.seeds import FIRST, LIKELY, ROUND, SELECTED, Campaign, format_seeds, read_seeds
-from txraft.testing.coverage import EVERYTHING
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.simulation import Options, Report
 
@@ -48,7 +48,10 @@ def test_the_search_ends_at_its_limit():
 
 def test_a_failed_seed_is_named_and_ends_the_search():
     campaign = run(None, failing=("late", 2))
-    assert (campaign.failures, campaign.further) == (["raftctl simulate --profile late --seed 2: two leaders"], 0)
+    assert (campaign.failures, campaign.further) == (
+        ["python -m tests.rig.simulate --profile late --seed 2: two leaders"],
+        0,
+    )
 
 
 def test_the_tables_name_existing_outcomes_and_profiles():

@@ -45,7 +45,6 @@ _MOVES = {
         "machine_truth open_requests replicas snapshot_truth partial_truth>snapshot_truth "
         "store_truth segment_truth>store_truth session_truth>store_truth time_truth"
     ),
-    ("txraft.testing.coverage", "txraft.testing.coverage"): "changes>situations snapshots>situations",
     ("txraft.core", "txraft.testing.checks"): "invariants",
 }
 """For an old and a new package, the modules that have moved. `old>new` is a module that has another name, too."""

@@ -2,7 +2,7 @@
 `twistd raftcore`: its options, and what a server does in a process of its own.
 
 `makeService` has no side effects, because `twistd` may fork after it to run as a daemon. For the same reason, this
-module doesn't import the reactor at the top. Nor does it import the server there: `without_tls` must come first.
+module doesn't import the reactor at the top. Nor does it import the server there, so that `--help` is quick.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ from txraft.server import late_addresses, logs
 from txraft.server.open_files import raise_open_files_limit
 from txraft.server.signals import Reload, handle_signals, open_log
 from txraft.server.supervision import remove_stale_pid_file
-from txraft.server.without_tls import import_twisted_without_tls
 from txraft.storage.writer import MAX_WAIT_S
 from txraft.util.streams import open_closed_streams
 
@@ -91,9 +90,6 @@ class Options(usage.Options):
             sys.exit(0)
         self["config"] = self["config"] or default_file()
         self.overrides += machine_overrides(self["config"], self.overrides)
-        # Without a parent, another program runs this server. The logger of `--logger` is a user's code.
-        if self.parent is not None and not self.parent.get("logger"):
-            import_twisted_without_tls(self["config"], self.overrides)
         with _or_exit():
             self.plan = self._make_plan()
         if self["list-keys"]:

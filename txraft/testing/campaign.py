@@ -15,7 +15,8 @@ import attrs
 from twisted.logger import globalLogBeginner
 
 from txraft.testing.shrinking import commit, kind_of
-from txraft.testing.simulation import Options, Report, run_options
+from txraft.testing.simulation import Observer, Options, Report, Simulation, run_options
+from txraft.testing.world.cluster import Cluster
 
 
 @attrs.frozen
@@ -108,7 +109,8 @@ def be_quiet() -> None:
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
 
 
-def _begin_child() -> None:
+def _begin_child(make_observer: Callable[[Cluster], Observer] | None) -> None:
+    Simulation.make_observer = make_observer
     # Ctrl-C also reaches this process. Its parent ends it.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     be_quiet()
@@ -118,7 +120,7 @@ def _outcomes(runs: Iterable[Options], jobs: int) -> Iterator[_Outcome]:
     if jobs == 1:
         yield from map(_run, runs)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs, initializer=_begin_child) as pool:
+    with multiprocessing.get_context("spawn").Pool(jobs, _begin_child, (Simulation.make_observer,)) as pool:
         yield from pool.imap_unordered(_run, runs)
 
 

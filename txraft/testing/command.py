@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Sequence
 
 from txraft.testing.campaign import Failure, Totals, add_to_ledger, ledger_totals, run_seeds
-from txraft.testing.coverage import EVERYTHING, missing
 from txraft.testing.faults.profiles import ALL, PROFILES
 from txraft.testing.running import command_line, write_regression
 from txraft.testing.shrinking import kind_of
@@ -90,7 +89,11 @@ def _add_seeds(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--first-seed", type=int, default=0, metavar="S", help="number of the first seed (default: 0)")
 
 
-def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) -> int:
+def run(
+    options: argparse.Namespace,
+    print_line: Callable[[str], None] = print,
+    more_rows: Callable[[Totals], Sequence[tuple[str, str]]] = lambda totals: (),
+) -> int:
     """Run the seeds and print the results. Return the exit status: 0 if no safety property was violated, else 1."""
     machine_options = tuple(options.option)
     if options.machine:
@@ -108,7 +111,7 @@ def run(options: argparse.Namespace, print_line: Callable[[str], None] = print) 
         lambda: deadline is not None and time.monotonic() >= deadline,
     )
     progress.end()
-    for line in _table(totals, not options.machine):
+    for line in _table(totals, more_rows(totals)):
         print_line(line)
     _tell_failures(failures, options.scripts, print_line)
     if options.ledger is not None:
@@ -183,12 +186,8 @@ class _Progress:
             print(file=sys.stderr)
 
 
-def _table(totals: Totals, is_ours: bool) -> Sequence[str]:
-    """Return the lines of the results. `is_ours`: the run tested txraft itself, so the coverage is shown, too."""
-    never = missing(totals.reached)
-    reached = (
-        f"{len(EVERYTHING) - len(never):,} of {len(EVERYTHING):,} outcomes and rows of docs/pitfalls.md were reached"
-    )
+def _table(totals: Totals, more_rows: Sequence[tuple[str, str]]) -> Sequence[str]:
+    """Return the lines of the results."""
     rows = [
         ("commit", totals.commit),
         ("seeds", f"{totals.seeds:,} ({totals.liveness_endings:,} tested liveness)"),
@@ -199,7 +198,7 @@ def _table(totals: Totals, is_ours: bool) -> Sequence[str]:
         *((f"  {kind}", f"{count:,}") for kind, count in sorted(totals.faults.items())),
         ("requests", f"{totals.outcomes.total():,}"),
         *((f"  {kind}", f"{count:,}") for kind, count in sorted(totals.outcomes.items())),
-        *((("coverage", reached), *(("  never", name) for name in never)) if is_ours else ()),
+        *more_rows,
         ("undecided", f"{totals.undecided:,} histories that were too long to check for linearizability"),
         ("violations", f"{totals.violations:,}"),
     ]

@@ -17,10 +17,10 @@ import contextlib
 import gc
 import hashlib
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, ClassVar, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -34,7 +34,6 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.replicas import MachineBroken
 from txraft.testing.checks.time_truth import TrueTime
-from txraft.testing.coverage.watch import Coverage
 from txraft.testing.faults.kinds import Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
 from txraft.testing.faults.schedule import KEEPS, Action, draw
@@ -133,7 +132,7 @@ class Report:
     The results of a run.
 
     :ivar seconds: simulated time.
-    :ivar reached: the counters of `txraft.testing.coverage`, by name.
+    :ivar reached: the situations that occurred, by their rows in docs/pitfalls.md, and the counters of an `Observer`.
     :ivar digest: hash of all messages and faults. The same options and schedule always give the same digest.
     :ivar is_undecided: whether the linearizability check gave up on the clients' history.
     :ivar warnings: a message for each command that has changed the state and then raised, by its method's name.
@@ -185,13 +184,23 @@ class _UnaidedCluster(Cluster):
         return []
 
 
+class Observer(Protocol):
+    """Watches the servers of one run, without changing the run."""
+
+    def reached(self, faults: Mapping[str, int], outcomes: Mapping[str, int], rows: Iterable[str]) -> dict[str, int]:
+        """Return how often each situation occurred, given the run's faults, its answers, and the rows of its checks."""
+
+
 class Simulation:
     """
     One run.
 
     :param schedule: the faults and requests. None draws them from the seed.
     :ivar cluster: the simulated cluster, for inspection.
+    :cvar make_observer: txraft's own tests set this, to learn which parts of the algorithm their seeds reach.
     """
+
+    make_observer: ClassVar[Callable[[Cluster], Observer] | None] = None
 
     def __init__(self, options: Options, schedule: Sequence[Action] | None = None) -> None:
         shortest, longest, heartbeat = TIMINGS[options.timing]
@@ -216,7 +225,7 @@ class Simulation:
             self.cluster.servers[self.cluster.ids[-1]].machine_id = ""
         self.cluster.servers[self.cluster.ids[0]].is_old = options.seed % 8 == 1 and not profile.has_rollbacks
         self.cluster.record.compares = True
-        self.coverage = Coverage(self.cluster)
+        self._observer = Simulation.make_observer(self.cluster) if Simulation.make_observer else None
         rng = random.Random(f"schedule {options.seed} {options.profile}")
         drawn = draw(rng, profile, self.cluster.ids, self.workload.draw)
         self.schedule = list(schedule) if schedule is not None else drawn
@@ -336,13 +345,16 @@ class Simulation:
 
     def _report(self, is_undecided: bool) -> Report:
         rows = self.operators.rows | self.cluster.record.rows
+        reached = dict.fromkeys(sorted(rows), 1)
+        if self._observer is not None:
+            reached = self._observer.reached(self.faults.counts, self.workload.outcomes.counts, rows)
         return Report(
             options=self.options,
             events=self.cluster.events,
             seconds=self.cluster.clock.now,
             faults=dict(sorted((self.faults.counts + self.cluster.network.harmed).items())),
             outcomes=dict(sorted((self.workload.outcomes.counts + self.operators.outcomes.counts).items())),
-            reached=self.coverage.reached(self.faults.counts, self.workload.outcomes.counts, rows),
+            reached=reached,
             leaders=self.cluster.leader_count,
             digest=self._digest.hexdigest(),
             is_undecided=is_undecided,

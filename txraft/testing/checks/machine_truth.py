@@ -111,7 +111,7 @@ class Record:
         self.received: dict[tuple[str, Snapshot], int] = {}
         """Number of bytes that a server received of a snapshot, over all its restarts."""
         self.rows: set[str] = set()
-        """Rows of docs/pitfalls.md whose situation was reached. See `txraft.testing.coverage`."""
+        """Rows of docs/pitfalls.md whose situation was reached."""
         self._steps: dict[Position, tuple[int, bytes | int]] = {}
         """The time of day of each step, with the command or the elapsed time."""
         self._states: dict[Position, bytes] = {}

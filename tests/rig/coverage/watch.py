@@ -10,6 +10,9 @@ from typing import Any
 import attrs
 from twisted.python.failure import Failure
 
+from tests.rig.coverage import situations
+from tests.rig.coverage.cells import cells_of
+from tests.rig.coverage.step import Step
 from txraft.core.candidate import PreCandidate
 from txraft.core.change import MAX_IDLE_TIMEOUTS
 from txraft.core.follower import Follower
@@ -21,12 +24,15 @@ from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
 from txraft.sessions.table import CARRY_OUT, Key, NewCommands, SessionCommand
 from txraft.testing.checks.invariants import broken, require
-from txraft.testing.coverage import situations
-from txraft.testing.coverage.cells import cells_of
-from txraft.testing.coverage.step import Step
+from txraft.testing.simulation import Simulation
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.server import Server
+
+
+def observe_simulations() -> None:
+    """Give each further simulation of this process a `Coverage`."""
+    Simulation.make_observer = Coverage
 
 
 @attrs.define

@@ -8,6 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.rig.coverage import EVERYTHING, missing
+from tests.rig.coverage.catalogue import SITUATIONS
+from tests.rig.coverage.cells import CELLS, IMPOSSIBLE, OUTCOMES, ROLES
+from tests.rig.coverage.watch import Coverage
 from tests.testing.not_simulated import IN_PART, OUTSIDE
 from txraft.core.change import CatchUp, Change, Reconfiguration
 from txraft.core.errors import InvariantBroken
@@ -18,10 +22,6 @@ from txraft.core.messages import AppendEntries, PreVote, Refusal, RefusalReason,
 from txraft.core.raft import STRANGER_TIMEOUTS, Raft
 from txraft.core.role import Role
 from txraft.errors import OutcomeUnknown
-from txraft.testing.coverage import EVERYTHING, missing
-from txraft.testing.coverage.catalogue import SITUATIONS
-from txraft.testing.coverage.cells import CELLS, IMPOSSIBLE, OUTCOMES, ROLES
-from txraft.testing.coverage.watch import Coverage
 from txraft.testing.simulation import Options, Simulation
 from txraft.testing.world.cluster import Cluster
 

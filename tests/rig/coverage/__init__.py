@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from txraft.testing.coverage.catalogue import SITUATIONS
-from txraft.testing.coverage.cells import CELLS
+from tests.rig.coverage.catalogue import SITUATIONS
+from tests.rig.coverage.cells import CELLS
 
 EVERYTHING = (*map(str, CELLS), *SITUATIONS)
 """The names of all counters: `role Message: outcome`, and the ids of the rows in docs/pitfalls.md."""

@@ -10,7 +10,7 @@ from txraft.core.messages import AppendEntriesResponse, Message
 from txraft.core.progress import Progress, ReplicationState
 
 if TYPE_CHECKING:
-    from txraft.testing.coverage.watch import Watch
+    from tests.rig.coverage.watch import Watch
 
 
 class ProgressBefore:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from tests.rig.coverage.step import ProgressBefore, Step
 from txraft.core.candidate import Candidate, PreCandidate
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -21,10 +22,9 @@ from txraft.core.messages import (
 from txraft.core.quorum import committed_index
 from txraft.core.raft import Ready
 from txraft.core.snapshot import SnapshotMeta
-from txraft.testing.coverage.step import ProgressBefore, Step
 
 if TYPE_CHECKING:
-    from txraft.testing.coverage.watch import Watch
+    from tests.rig.coverage.watch import Watch
 
 
 def of_step(step: Step) -> Iterator[str]:

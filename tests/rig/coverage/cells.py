@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import attrs
 
+from tests.rig.coverage.step import ProgressBefore, Step
 from txraft.core.follower import Follower
 from txraft.core.messages import (
     AppendEntries,
@@ -22,7 +23,6 @@ from txraft.core.messages import (
     TimeoutNow,
 )
 from txraft.core.progress import ReplicationState
-from txraft.testing.coverage.step import ProgressBefore, Step
 
 ROLES = ("follower", "pre-candidate", "candidate", "leader")
 
