@@ -15,7 +15,7 @@ _MOVES = {
     ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): (
-        "upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership"
+        "raft_node>node upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership"
     ),
     ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
     ("txraft.node", "txraft.node.snapshots"): "forking snapshot_taking>taking snapshot_transfer>transfer",
