@@ -19,6 +19,7 @@ from tests.support.typed_log import Log
 from txraft.admin.cli.backup import _check_state, new_server
 from txraft.admin.cli.raftctl import main
 from txraft.core.change import Change
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.interfaces import Identity
@@ -432,12 +433,12 @@ def test_every_damaged_or_truncated_backup_is_refused_with_the_offset(conf, tmp_
 
 def test_a_backup_in_a_newer_format_is_refused(conf, tmp_path, capsys, monkeypatch):
     """D20."""
-    monkeypatch.setattr(layout, "FORMAT_VERSION", 4)
-    data, _ = encoded(dataclasses.replace(SAVED, chain=b"x"))
+    monkeypatch.setattr(layout, "FORMAT_VERSION", 5)
+    data, _ = encoded(dataclasses.replace(SAVED, level=Level.V0_4))
     monkeypatch.undo()
     (tmp_path / "newer").write_bytes(data)
     said = refused(capsys, 1, tmp_path / "newer", "--config", conf)
-    assert "format 4, but this version of txraft reads format 3" in said
+    assert "format 5, but this version of txraft reads format 4" in said
     assert not (tmp_path / "raft-data").exists()
 
 

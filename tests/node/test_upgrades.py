@@ -10,6 +10,7 @@ from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.versions import VERSION
+from txraft.storage.snapshots import snapshot_paths
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.network import SimulatedTransport
 
@@ -142,3 +143,29 @@ def test_checksums_begin_when_the_last_member_is_upgraded_and_then_stay():
         cluster.start(server_id)
         assert cluster.node(server_id).upgrades.all_know(Level.V0_3), "from the snapshot, or from the log"
         assert cluster.node(server_id).raft.log.chain.last == checksum
+
+
+def new_snapshot_formats(cluster: Cluster) -> set[int]:
+    """Let each server take a snapshot, and return the versions in the headers of these files."""
+    for node in cluster.running():
+        node.take_snapshot()
+    cluster.run(1)
+    disks = [server.disk for server in cluster.servers.values()]
+    return {int.from_bytes(disk.read_file(snapshot_paths(disk, "/data/snapshots")[-1])[16:20]) for disk in disks}
+
+
+def test_snapshots_get_format_4_when_the_last_member_is_upgraded():
+    """An earlier release can't read it, and may need any server's snapshot."""
+    cluster = Cluster(machine=KeyValueMachine)
+    for server in cluster.servers.values():
+        server.machine_id = "kv/4"
+    cluster.servers["s3"].is_old, cluster.servers["s3"].machine_id = True, "kv/3"
+    cluster.start()
+    cluster.elect().propose(pack_set(b"a", b"1"))
+    cluster.run(1)
+    assert max(new_snapshot_formats(cluster)) < 4
+    cluster.crash("s3")
+    cluster.servers["s3"].is_old, cluster.servers["s3"].machine_id = False, "kv/4"
+    cluster.start("s3")
+    cluster.run(2)
+    assert new_snapshot_formats(cluster) == {4}

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import random
+import zlib
 
+import google_crc32c
 import pytest
 
 from tests.support.snapshot_cases import CHUNKS, encoded, meta
+from txraft.core.levels import Level
 from txraft.formats.framing import frame
 from txraft.storage import snapshot_file as layout
 from txraft.storage.snapshot_file import BadSnapshot, Decoder, Encoder, OtherFormat
+
+with_both_digests = pytest.mark.parametrize("level", [Level.V0_3, Level.V0_4])
 
 
 def decoded(data, cuts=()):
@@ -21,8 +26,9 @@ def decoded(data, cuts=()):
     return decoder.meta, chunks
 
 
-def test_meta_and_chunks_come_back_however_the_bytes_are_cut():
-    data, _ = encoded()
+@with_both_digests
+def test_meta_and_chunks_come_back_however_the_bytes_are_cut(level):
+    data, _ = encoded(meta(level=level))
     for seed in range(50):
         rng = random.Random(seed)
         cuts = sorted(rng.sample(range(1, len(data)), rng.randrange(12)))
@@ -60,10 +66,11 @@ def test_servers_with_the_same_state_write_the_same_bytes():
     assert encoded()[1].digest != encoded(chunks=[*CHUNKS, b""])[1].digest
 
 
+@with_both_digests
 @pytest.mark.parametrize("bit", range(8))
-def test_a_flipped_bit_is_noticed(bit):
+def test_a_flipped_bit_is_noticed(bit, level):
     """S11."""
-    data, _ = encoded(chunks=[b"first", bytes(100), b"y" * 200])
+    data, _ = encoded(meta(level=level), chunks=[b"first", bytes(100), b"y" * 200])
     for at in range(len(data)):
         damaged = bytearray(data)
         damaged[at] ^= 1 << bit
@@ -87,9 +94,10 @@ def payloads(data):
     return layout.Splitter(1 << 21).feed(data)
 
 
-def test_lost_doubled_and_swapped_records_are_noticed():
+@with_both_digests
+def test_lost_doubled_and_swapped_records_are_noticed(level):
     """S06: a record of another transfer has a correct checksum, too."""
-    header, first, second, *rest = payloads(encoded()[0])
+    header, first, second, *rest = payloads(encoded(meta(level=level))[0])
     for wrong in (
         [header, first, *rest],
         [header, first, first, second, *rest],
@@ -99,6 +107,17 @@ def test_lost_doubled_and_swapped_records_are_noticed():
     ):
         with pytest.raises(BadSnapshot):
             decoded(frames(*wrong))
+
+
+@with_both_digests
+@pytest.mark.parametrize(("checksum", "polynomial"), [(google_crc32c.value, 0x105EC76F1), (zlib.crc32, 0x1DB710641)])
+def test_damage_that_one_crc_misses_is_noticed(checksum, polynomial, level):
+    """S11: a CRC misses a change by its own polynomial."""
+    header, record, trailer = payloads(encoded(meta(level=level), [bytes(100)])[0])
+    damaged = record[:-5] + polynomial.to_bytes(5, "little")
+    assert checksum(damaged) == checksum(record)
+    with pytest.raises(BadSnapshot, match="the trailer says"):
+        decoded(frames(header, damaged, trailer))
 
 
 def test_data_after_the_trailer_is_refused():
@@ -145,8 +164,8 @@ def test_sessions_after_a_chunk_are_refused(before):
 
 def test_another_format_is_not_reported_as_damage(monkeypatch):
     """D20."""
-    monkeypatch.setattr(layout, "FORMAT_VERSION", 4)
-    data = Encoder(meta(chain=b"x")).header()
+    monkeypatch.setattr(layout, "FORMAT_VERSION", 5)
+    data = Encoder(meta(level=Level.V0_4)).header()
     monkeypatch.undo()
     with pytest.raises(OtherFormat):
         Decoder().feed(data)
@@ -164,6 +183,27 @@ def test_format_1_is_read_as_it_was_first_written():
     of = meta(9, 3, time_ms=77, membership=b"m", membership_index=4)
     assert decoded(GOLDEN) == (of, [b"a", b""])
     assert encoded(of, [b"a", b""])[0] == GOLDEN
+
+
+GOLDEN_3 = bytes.fromhex(
+    "0000003f9aa3cf1a747872616674534e0000000300000000000000090000000000000003000000000000004d000000000000"
+    "00040000000100000000000000050000000178636d00000002d6b7ea2c63610000000120eb33c763000000318da1ebc37400"
+    "00000000000003000000000000005ab3796e90603daf4262e43d795619eccb853d229247d69a131dde13680428838b"
+)
+GOLDEN_4 = bytes.fromhex(
+    "0000003fe99f9b5f747872616674534e0000000400000000000000090000000000000003000000000000004d000000000000"
+    "00040000000100000000000000050000000178636d00000002d6b7ea2c63610000000120eb33c76300000031ee47fd267400"
+    "00000000000003000000000000005a03fe80a375ee8c10de4db5a0742b032709c6e8f65f4e1c7ab30a60ce9cd3bc35"
+)
+
+
+@pytest.mark.parametrize(("level", "data"), [(Level.V0_3, GOLDEN_3), (Level.V0_4, GOLDEN_4)], ids=["3", "4"])
+def test_the_level_chooses_the_format_and_a_copy_keeps_it(level, data):
+    """D20. `raftctl restore` makes such a copy."""
+    of = meta(9, 3, time_ms=77, membership=b"m", membership_index=4, elapsed_ms=5, chain=b"x", level=level)
+    assert encoded(of, [b"a", b""])[0] == data
+    assert decoded(data) == (of, [b"a", b""])
+    assert encoded(*decoded(data))[0] == data
 
 
 def test_outline_agrees_with_verify():

@@ -7,10 +7,11 @@ owner sends it, and reports back with `begun`, `advanced`, `sent` and `failed`. 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from txraft.core.chain import Mark, decode_marks
+from txraft.core.levels import Level
 from txraft.core.log import UNREACHABLE
 from txraft.core.membership import Membership
 from txraft.core.progress import Progress, ReplicationState
@@ -28,6 +29,9 @@ class SnapshotMeta:
     comes from `Membership.encode` and the entry at `membership_index`. `machine` is the id of the state machine, or
     empty if an earlier version took the snapshot; see `txraft.core.machine_id`. `chain` has the log's checksums, or
     is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
+
+    All members are known to have `level`, so the file may have the format of that release. It says nothing about the
+    state: equality ignores it, and the offer of a snapshot leaves it out.
     """
 
     cluster_id: str
@@ -39,6 +43,7 @@ class SnapshotMeta:
     machine: str = ""
     elapsed_ms: int = 0
     chain: bytes = b""
+    level: Level = field(default=Level.V0_1, compare=False, repr=False)
 
     def marks(self) -> list[Mark]:
         """

@@ -9,6 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
 from txraft.node.settings import NodeSettings
@@ -40,6 +41,7 @@ class LocalServer:
     :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.rebirth`.
+    :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.peer_versions`.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class LocalServer:
         self.failure: FatalError | None = None
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
         self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
+        self.found_level = Level.V0_1
 
     @property
     def can_serve(self) -> bool:

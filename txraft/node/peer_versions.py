@@ -41,7 +41,7 @@ class Upgrades:
         self._transport = server.transport
         self._rebirth = Rebirth(server, self._machine)
         self.is_settled = False
-        self._required = self._found = Level.V0_1
+        self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
         self._version_proposer: Leader | None = None
         self._leader: Leader | None = None
@@ -61,11 +61,12 @@ class Upgrades:
         raft = self._server.raft
         if raft is None:
             return Level.V0_1
-        return max(self._found, Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1)
+        of_log = Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1
+        return max(self._server.found_level, of_log)
 
     def found(self, level: Level) -> None:
         """The state shows that the cluster uses this level."""
-        self._found, self.is_settled = max(self._found, level), False
+        self._server.found_level, self.is_settled = max(self._server.found_level, level), False
 
     def all_know(self, level: Level) -> bool:
         """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
@@ -98,7 +99,7 @@ class Upgrades:
 
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
-        self.is_settled = self._required >= max(Level.V0_3, self._found) and bool(raft.log.chain.last)
+        self.is_settled = self._required >= max(Level.V0_3, self._server.found_level) and bool(raft.log.chain.last)
         if not self.is_settled:
             self._raise_level(raft)
         leader = raft.role

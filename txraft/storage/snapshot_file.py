@@ -7,7 +7,8 @@ big-endian.
 **Header**, the first frame:
 
     8 bytes  magic "txraftSN"
-    4        format version: 1; 2 if the header has an elapsed time; 3 if it has checksums, too
+    4        format version: 1; 2 if the header has an elapsed time; 3 if it has checksums, too; 4 has the same fields
+             as 3, and another digest
     8        index of the last entry in the snapshot
     8        term of that entry
     8        time of that entry, ms since 1970
@@ -33,30 +34,39 @@ This version refuses any other letter. Later versions may add some.
     1 byte   "t"
     8        number of frames before this one
     8        number of bytes before this one
-    32       BLAKE2b of the payloads before this one, each after its length in 4 bytes
+    32       digest: BLAKE2b of the following, for each frame before this one
+             - version 4: the frame's length and CRC32C, and the CRC-32 (zlib's) of its payload, in 4 bytes each
+             - before: the frame's length in 4 bytes, and its payload
 
-The trailer shows whether a file is complete: a file that was cut has none, or one that doesn't match.
+The trailer shows whether a file is complete: a file that was cut has none, or one that doesn't match. The digest also
+finds frames that are intact, but lost, repeated, swapped or from another file.
+
+Version 4 passes no payload through BLAKE2b, which is ten times slower than both CRCs together. Their polynomials have
+no common factor, so they act as one CRC of 64 bits: random damage to a payload passes both with a chance of 2**-64.
+Nothing compares replicas by this digest. `txraft.node.replicas.digests` hashes the state for that.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
 import attrs
+import google_crc32c
 
 from txraft.core.machine_id import label, split_label
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.formats.framing import HEADER_BYTES, FramingError, Splitter, frame
-from txraft.seams import Snapshot
+from txraft.seams import Level, Snapshot
 from txraft.storage.files import IFileSystem, Syncs, other_format
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 RECORD_BYTES = 1 << 20
 """The most bytes of a chunk in one record. Longer chunks take several."""
 DIGEST_BYTES = 32
@@ -66,6 +76,7 @@ _HEADER = struct.Struct(">8sIQQQQI")
 _ELAPSED = struct.Struct(">Q")
 _TRAILER = struct.Struct(f">cQQ{DIGEST_BYTES}s")
 _LENGTH = struct.Struct(">I")
+_CHECKSUMS = struct.Struct(">III")
 _SESSIONS, _CHUNK, _PART, _TRAILER_MARK = b"s", b"c", b"p", b"t"
 # Apart from records, only a header can be long: it lists the servers.
 _MAX_FRAME_BYTES = RECORD_BYTES + (1 << 16)
@@ -105,7 +116,7 @@ def _encode_meta(meta: SnapshotMeta) -> bytes:
     cluster_id, membership = meta.cluster_id.encode(), label(meta.membership, meta.machine)
     numbers = (meta.last_index, meta.last_term, meta.time_ms, meta.membership_index)
     # The lowest version that has room for it all, since members with an earlier release may need the file.
-    version = FORMAT_VERSION if meta.chain else 2 if meta.elapsed_ms else 1
+    version = FORMAT_VERSION if meta.level >= Level.V0_4 else 3 if meta.chain else 2 if meta.elapsed_ms else 1
     added = (_ELAPSED.pack(meta.elapsed_ms), _LENGTH.pack(len(meta.chain)) + meta.chain)[: version - 1]
     return b"".join([_HEADER.pack(_MAGIC, version, *numbers, len(cluster_id)), *added, cluster_id, membership])
 
@@ -133,15 +144,17 @@ def _decode_meta(payload: bytes) -> SnapshotMeta:
     if length > len(rest):
         raise BadSnapshot(f"the cluster id should have {length} bytes, but only {len(rest)} follow")
     membership, machine = split_label(rest[length:])
+    level = Level.V0_4 if version > 3 else Level.V0_1
     return SnapshotMeta(
-        cluster_id, last_index, last_term, time_ms, membership, membership_index, machine, elapsed_ms, chain
+        cluster_id, last_index, last_term, time_ms, membership, membership_index, machine, elapsed_ms, chain, level
     )
 
 
 class _Tally:
-    """Counts frames and bytes, and computes the digest."""
+    """Counts frames and bytes, and computes the digest for a file of this `SnapshotMeta.level`."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: Level) -> None:
+        self._hashes_payloads = level < Level.V0_4
         self._frames = 0
         self.size = 0
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
@@ -149,8 +162,11 @@ class _Tally:
     def add(self, payload: bytes) -> None:
         self._frames += 1
         self.size += HEADER_BYTES + len(payload)
-        self._hash.update(_LENGTH.pack(len(payload)))
-        self._hash.update(payload)
+        if self._hashes_payloads:
+            self._hash.update(_LENGTH.pack(len(payload)))
+            self._hash.update(payload)
+        else:
+            self._hash.update(_CHECKSUMS.pack(len(payload), google_crc32c.value(payload), zlib.crc32(payload)))
 
     def trailer(self) -> Trailer:
         return Trailer(self._frames, self.size, self._hash.digest())
@@ -161,7 +177,7 @@ class Encoder:
 
     def __init__(self, meta: SnapshotMeta) -> None:
         self._meta = meta
-        self._tally = _Tally()
+        self._tally = _Tally(meta.level)
 
     def header(self) -> bytes:
         return self.record(_encode_meta(self._meta))
@@ -204,7 +220,7 @@ class Decoder:
         self.meta: SnapshotMeta | None = None
         self.trailer: Trailer | None = None
         self._splitter = Splitter(_MAX_FRAME_BYTES)
-        self._tally = _Tally()
+        self._tally = _Tally(Level.V0_1)
         self._parts: list[bytes] = []
         self.sessions: deque[bytes] = deque()
         self._has_chunks = False
@@ -245,6 +261,7 @@ class Decoder:
             raise BadSnapshot("there is data after the trailer")
         if self.meta is None:
             self.meta = _decode_meta(payload)
+            self._tally = _Tally(self.meta.level)
         elif payload[:1] == _TRAILER_MARK:
             self.trailer = self._fitting(Trailer.decode(payload))
             return []

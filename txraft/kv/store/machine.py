@@ -191,6 +191,11 @@ class KeyValueMachine(Keyspace):
         return self.version if self.applied_index else 0
 
     @property
+    def txraft_level(self) -> int:
+        """The level that all members have shown by activating the newest version; 0 before that."""
+        return LEVEL if self.version == VERSION else 0
+
+    @property
     def upgrade(self) -> bytes | None:
         return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
 

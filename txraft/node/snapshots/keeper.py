@@ -16,6 +16,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
@@ -250,7 +251,9 @@ class SnapshotKeeper:
         raft = self._server.live_raft()
         if raft is None:
             raise SnapshotRefused("this server is not running")
-        return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine)
+        # The key-value store has no active code, so its own version shows the level.
+        level = Level(max(self._server.found_level, getattr(self._state.machine, "txraft_level", 0)))
+        return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine, level=level)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
         """Called even if nothing was applied: a failed attempt becomes due again after some time."""
