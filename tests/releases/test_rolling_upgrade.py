@@ -77,6 +77,11 @@ class Servers:
         """Return the server's status; an empty one while it doesn't answer."""
         return self.ask(server, "status") or {"applied_index": 0, "role": ""}
 
+    def snapshot_format(self, server):
+        """Let a server take a snapshot, and return the version in that file's header."""
+        wait_until(lambda: self.ask(server, "snapshot", {}), "the server takes a snapshot")
+        return int.from_bytes(max(server.directory.glob("*/snapshots/*.snapshot")).read_bytes()[16:20])
+
     def let_lead(self, server):
         def leads():
             for other in self.all:
@@ -136,11 +141,13 @@ def upgrade(servers, writer):
     c.kill()
     writer.has_gone_on()
     servers.start_new(c)
+    assert servers.snapshot_format(a) < 4
     terminate(b.process)
     writer.has_gone_on()
     servers.start_new(b)
     writer.has_gone_on()
     servers.wait_until_equal()
+    wait_until(lambda: servers.snapshot_format(a) == 4, "snapshots get the new format")
     assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
 
 

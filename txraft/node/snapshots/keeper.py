@@ -21,7 +21,7 @@ from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
-from txraft.interfaces import IPreparedRestore
+from txraft.interfaces import IPreparedRestore, IVersionedMachine
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.confirmation import awaits_other_code
 from txraft.node.snapshots.forking import IForker
@@ -252,7 +252,8 @@ class SnapshotKeeper:
         if raft is None:
             raise SnapshotRefused("this server is not running")
         # The key-value store has no active code, so its own version shows the level.
-        level = Level(max(self._server.found_level, getattr(self._state.machine, "txraft_level", 0)))
+        of_machine = getattr(IVersionedMachine(self._state.machine, None), "txraft_level", 0)
+        level = Level(max(self._server.found_level, of_machine))
         return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine, level=level)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
