@@ -8,21 +8,26 @@ import gc
 import multiprocessing
 import os
 import pickle
+import signal
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from queue import SimpleQueue
 from time import monotonic
 from typing import Any
 
+import attrs
 import pytest
 
 from tests.support.client_bank import Bank
+from tests.support.processes import wait_until
 from txraft import Machine, command
 from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.protocol import Ready
-from txraft.errors import CommandTooLarge, Unavailable
+from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls import encode_result, signature_of
 from txraft.typed.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
 
@@ -40,11 +45,11 @@ def client() -> Iterator[_Client]:
         client.close()
 
 
-def serve(listener: socket.socket) -> None:
+def serve(listener: socket.socket, handle: Any = None) -> None:
     with contextlib.suppress(OSError):
         while True:
             connection, _ = listener.accept()
-            threading.Thread(target=answer, args=(connection,), daemon=True).start()
+            threading.Thread(target=handle or answer, args=(connection,), daemon=True).start()
 
 
 def answer(connection: socket.socket) -> None:
@@ -242,3 +247,127 @@ def test_a_command_with_the_name_close_stays_a_command_and_a_part_has_no_close(c
         door.close()
     with pytest.raises(TypeError, match="pass an object from `connect`"):
         disconnect(Door())
+
+
+class Slow:
+    """A server that answers each deposit with its amount, and that of the account `slow` only after `go`."""
+
+    def __init__(self, listener: socket.socket) -> None:
+        self.address = f"127.0.0.1:{listener.getsockname()[1]}"
+        self.held: SimpleQueue[tuple[socket.socket, Command]] = SimpleQueue()
+        self.sessions = 0
+        threading.Thread(target=serve, args=(listener, self._answer), daemon=True).start()
+
+    def _answer(self, connection: socket.socket) -> None:
+        reader: Reader[Request] = Reader(Request, 1 << 20)
+        with contextlib.suppress(OSError):
+            while data := connection.recv(1 << 16):
+                for request in reader.feed(data):
+                    if isinstance(request, Hello):
+                        connection.sendall(encode(Welcome(1, (), "", MAX_COMMAND_BYTES)))
+                    elif isinstance(request, Open):
+                        self.sessions += 1
+                        connection.sendall(encode(Opened(request.id, "1-00000000", 10_000)))
+                    elif b"slow" in request.body:
+                        self.held.put((connection, request))
+                    else:
+                        self.go(connection, request)
+
+    def go(self, connection: socket.socket, command: Command) -> None:
+        amount = command.body[-1]
+        connection.sendall(encode(Result(command.id, encode_result(signature_of(Bank.deposit), amount))))
+
+
+@pytest.fixture
+def slow(monkeypatch) -> Iterator[Slow]:
+    # Otherwise, a thread that nobody wakes would only be late.
+    monkeypatch.setattr("txraft.client.blocking.LOST_S", 60)
+    for name in ("MIN_CHECK_S", "CHECK_S"):
+        monkeypatch.setattr(f"txraft.client.protocol.{name}", 60)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield Slow(listener)
+
+
+def in_thread(function, *args) -> Future[Any]:
+    pool = ThreadPoolExecutor(1)
+    future = pool.submit(function, *args)
+    pool.shutdown(wait=False)
+    return future
+
+
+def test_threads_do_not_wait_for_each_others_calls(slow):
+    bank = connect(Bank, slow.address)
+    first = in_thread(bank.deposit, "slow", 1)
+    held_first = slow.held.get(timeout=10)
+    assert in_thread(bank.deposit, "ann", 2).result(10) == 2
+    second = in_thread(bank.deposit, "slow", 3)
+    held_second = slow.held.get(timeout=10)
+    slow.go(*held_first)
+    assert first.result(10) == 1
+    # Now the second thread has the connection.
+    slow.go(*held_second)
+    assert second.result(10) == 3
+    assert slow.sessions == 1
+    disconnect(bank)
+
+
+def test_each_of_many_threads_gets_its_own_results(slow):
+    with connect(Bank, slow.address) as bank:
+        threads = [in_thread(lambda n: {bank.deposit("ann", n) for _ in range(40)}, n) for n in range(16)]
+        assert [each.result(20) for each in threads] == [{n} for n in range(16)]
+
+
+def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_their_session(slow):
+    others = []
+
+    def interrupt() -> None:
+        slow.held.get(timeout=10)
+        others.append(in_thread(bank.deposit, "slow", 2))
+        others.append(slow.held.get(timeout=10)[1])
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    with connect(Bank, slow.address) as bank:
+        with pytest.raises(KeyboardInterrupt):
+            in_thread(interrupt)
+            bank.deposit("slow", 1)
+        signal.signal(signal.SIGUSR1, before)
+        other, sent = others
+        connection, repeated = slow.held.get(timeout=10)
+        assert (repeated.session, repeated.sequence, repeated.body) == (sent.session, sent.sequence, sent.body)
+        slow.go(connection, repeated)
+        assert other.result(10) == 2
+        assert slow.held.empty(), "the interrupted call isn't repeated"
+
+
+def test_a_call_whose_outcome_an_interruption_has_lost_ends_as_unknown(slow, monkeypatch):
+    monkeypatch.setattr("txraft.client.blocking.LOST_S", 0.01)
+    client = _Client(slow.address, 0.2, None)
+    ready = client._protocol.ready
+    client._protocol.ready = lambda now: attrs.evolve(ready(now), outcomes=())
+    assert isinstance(client.outcome(Bank.deposit, ("ann", 1), {}), OutcomeUnknown)
+    client.close()
+
+
+def test_closing_waits_for_the_calls_of_other_threads_and_refuses_new_ones(slow):
+    bank = connect(Bank, slow.address)
+    pending = in_thread(bank.deposit, "slow", 1)
+    held = slow.held.get(timeout=10)
+    closing = in_thread(disconnect, bank)
+    wait_until(lambda: bank.txraft_client.is_closed, "the client refuses calls")
+    with pytest.raises(Unavailable, match="closed"):
+        bank.deposit("ann", 1)
+    assert not closing.done()
+    slow.go(*held)
+    assert (pending.result(10), closing.result(10)) == (1, None)
+
+
+def test_a_child_that_is_forked_during_a_call_of_another_thread_does_not_repeat_it(slow):
+    with connect(Bank, slow.address) as bank:
+        pending = in_thread(bank.deposit, "slow", 1)
+        held = slow.held.get(timeout=10)
+        child = multiprocessing.get_context("fork").Process(target=lambda: os._exit(bank.deposit("ann", 7)))
+        child.start()
+        child.join(10)
+        slow.go(*held)
+        assert (child.exitcode, pending.result(10), slow.sessions, slow.held.empty()) == (7, 1, 2, True)

@@ -107,7 +107,7 @@ class Background:
         self._arrivals: deque[tuple[float, int, Timer]] = deque()
         self._wakes_at = -inf
         self._running = original("_thread", "allocate_lock")()
-        self._bell: _Bell | None = None
+        self._bell: Bell | None = None
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
         """Call a function in the thread. :raises RuntimeError: the thread can't be started."""
@@ -146,7 +146,7 @@ class Background:
         while self._sweep():
             if self._bell is None:
                 with contextlib.suppress(OSError):
-                    self._bell = _Bell()
+                    self._bell = Bell()
             # Without files for a bell, only this look finds new timers.
             end = monotonic() + (pause_s if self._bell else MIN_SWEEP_S)
             while monotonic() < end:
@@ -181,7 +181,7 @@ class Background:
         ready = dict(poll.poll(1000 * wait_s))
         self._wakes_at = -inf
         if bell is not None and ready.pop(bell.heard, 0):
-            os.read(bell.heard, _RECEIVE_BYTES)
+            bell.silence()
         if ready and connection is not None:
             _guarded(connection.exchange)
 
@@ -244,8 +244,8 @@ def _guarded(function: Callable[[], object]) -> None:
         _log.exception("the client's thread has met an error, and goes on")
 
 
-class _Bell:
-    """A pipe that wakes the thread. It is closed with its last reference, so `ring` never hits another file."""
+class Bell:
+    """A pipe that wakes a thread. It is closed with its last reference, so `ring` never hits another file."""
 
     def __init__(self) -> None:
         self.heard, self._rung = os.pipe()
@@ -257,6 +257,10 @@ class _Bell:
         """Make `heard` readable."""
         with contextlib.suppress(BlockingIOError):
             os.write(self._rung, b"!")
+
+    def silence(self) -> None:
+        """Undo `ring`. Call this only while `heard` is readable."""
+        os.read(self.heard, _RECEIVE_BYTES)
 
 
 class _Connection:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import select
 import socket
+import ssl
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 from math import inf
 from time import monotonic
@@ -16,13 +19,13 @@ from typing import Any, ParamSpec, Protocol, Self, TypeVar, cast
 
 import attrs
 
-from txraft.client.background import Background
+from txraft.client.background import Background, Bell
 from txraft.client.driver import begin, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
 from txraft.client.remote import Caller, StandIn
-from txraft.errors import Unavailable
+from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
-from txraft.typed.calls import encode_call
+from txraft.typed.calls import encode_call, signature_of
 from txraft.typed.generics import class_of
 from txraft.typed.machine import name_parts
 
@@ -36,7 +39,15 @@ RECEIVE_BYTES = 64 << 10
 MAX_IDLE = 8
 """So many connections of a client's twins stay open for their next calls."""
 
+LOST_S = 1.0
+"""
+Ctrl-C may hit a thread just when it passes an outcome or the connection to another one.
+
+So a thread that sleeps looks again this often, and a call without an outcome ends this long after its timeout.
+"""
+
 _CLOSED = "the client was closed"
+_NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 def connect(
@@ -63,8 +74,9 @@ def connect(
     - `OutcomeUnknown`: the same, but the command may have been carried out.
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
-    Threads may share the object. Then one call waits for the other. Other processes can use it, too, after a fork or
-    `pickle`. Each makes a connection of its own. A signal handler that may interrupt a call needs an object of its own.
+    Threads may share the object. Their calls are under way at the same time, on one connection. Other processes can use
+    it, too, after a fork or `pickle`. Each makes a connection of its own. A signal handler that may interrupt a call
+    needs an object of its own.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers, as `host:port,host:port`. The default port is 29921. The client
@@ -172,9 +184,38 @@ class _Method:
         return result_of(self.method, self.client.outcome(self.method, args, kwargs))
 
 
+class _Call:
+    """
+    The call of one thread. Other threads only set `outcome` and `id`, and `wake` it.
+
+    :ivar start: begins the call in the protocol object. None: the thread closes the client instead.
+    :ivar is_serving: whether its thread knows that it has the connection.
+    :ivar is_over: whether its thread has left.
+    """
+
+    __slots__ = ("gate", "id", "is_over", "is_serving", "outcome", "start")
+
+    def __init__(self, start: Callable[[], int] | None) -> None:
+        self.start = start
+        self.id = 0
+        self.outcome: bytes | Exception | None = None
+        self.is_serving = self.is_over = False
+        self.gate = threading.Lock()
+        self.gate.acquire()
+
+    def wake(self) -> None:
+        if not self.is_serving:
+            with contextlib.suppress(RuntimeError):
+                self.gate.release()
+
+
 class _Client:
     """
-    Does what the protocol object says, on one socket.
+    Does what the protocol object says, on one socket, for any number of threads.
+
+    The thread with the oldest call serves all: only it touches the protocol object and the socket. The others hand it
+    their calls, which it sends at once, and sleep until they have an outcome or are the oldest. So there is no extra
+    thread, a single caller pays for no switch, and no lock is held that Ctrl-C or a fork could leave behind.
 
     Each process has its own connection and session. Otherwise, the servers would take a command of one process for a
     repeated one of the other, and not carry it out. Each call compares the process id, because some programs, such as
@@ -204,9 +245,7 @@ class _Client:
         return twin
 
     def _begin(self) -> None:
-        """Begin without a connection and a session."""
-        # Held while the socket is closed, so that `wake` never hits a file that has got its number since.
-        self._closing = threading.RLock()
+        """Begin without a connection, a session and calls."""
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
         self._twins = Twins(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
@@ -214,37 +253,31 @@ class _Client:
         if self.is_closed:
             self._protocol.close(monotonic())
             self._helping.close()
-        self._caller = 0  # The thread whose call is under way.
+        self._threads: dict[int, _Call] = {}
+        self._calls: deque[_Call] = deque()  # The oldest first.
+        self._news: deque[_Call] = deque()  # Calls that have come or left, and the protocol object doesn't know it.
+        self._begun: dict[int, _Call] = {}
+        self._bell: Bell | None = None
+        self._is_polling = False
         self._pid = os.getpid()
-
-    def caller(self) -> Twin:
-        """Return what makes the calls of helpers. They may wait for long, so they leave this connection to others."""
-        if self._pid != os.getpid():
-            with self._turn():
-                pass
-        return self._helping
 
     @property
     def _lock(self) -> threading.Lock:
         """The lock of this process. That of the parent may have been held at the fork."""
         return self._locks.setdefault(os.getpid(), threading.Lock())
 
-    @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
-        """
-        Wait until no other thread uses the connection, and use it.
+    def _notice_fork(self) -> None:
+        if self._pid != os.getpid():
+            with self._lock:
+                if self._pid != os.getpid():
+                    self._begin()
 
-        :raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever.
-        """
-        lock = self._lock
-        if lock.locked() and self._caller == threading.get_ident() and self._pid == os.getpid():
-            raise RuntimeError(
-                "this interrupts another call of the same client; a signal handler needs a client of its own"
-            )
-        with lock:
-            if self._pid != os.getpid():
-                self._begin()
-            yield
+    # -- in any thread
+
+    def caller(self) -> Twin:
+        """Return what makes the calls of helpers. Each of those can be ended from another thread."""
+        self._notice_fork()
+        return self._helping
 
     def outcome(
         self,
@@ -254,93 +287,209 @@ class _Client:
         seen: bytes | None = None,
         limit: _Limit | None = None,
     ) -> bytes | Exception:
-        """Call a method, and return its outcome. See `begin` for `seen`."""
+        """
+        Call a method, and return its outcome.
+
+        :param seen: see `begin`. This and `limit` are only for a client that no other thread uses meanwhile.
+        """
         request = encode_call(method, args, kwargs)
-        # The time that other threads' calls take counts, too. Else, without a server, each thread would wait for the
-        # timeouts of all threads before it.
-        began = monotonic()
-        with self._turn():
-            self._caller = threading.get_ident()
-            call_id = begin(self._protocol, method, request, seen, began)
-            try:
-                return self._wait(call_id, limit)
-            except BaseException:
-                # Such as Ctrl-C. It may have come between any two steps.
-                self._protocol.interrupted(monotonic())
-                self._disconnect()
-                raise
-            finally:
-                self._protocol.give_up(call_id)
-                self._caller = 0
-
-    def _wait(self, call_id: int, limit: _Limit | None) -> bytes | Exception:
-        """Return the outcome of the only call."""
-        while True:
-            if limit is not None and limit.closed.is_set:
-                self._protocol.expire(call_id, _CLOSED)
-                self._protocol.interrupted(monotonic())
-            elif limit is not None and monotonic() >= limit.deadline:
-                self._protocol.end_late(call_id, limit.timeout_s)
-            ready = self._protocol.ready(monotonic())
-            if ready.disconnect:
-                self._disconnect()
-            # Also if the call is over: the protocol object takes it for sent.
-            self._unsent += ready.data
-            for ended_id, outcome in ready.outcomes:
-                # An interrupted call may have left its outcome behind.
-                if ended_id == call_id:
-                    return outcome
-            try:
-                self._exchange(ready, limit)
-            except TimeoutError:
-                continue
-            except OSError as error:
-                # `wake` has broken the connection, and the server isn't to blame.
-                if limit is None or not limit.closed.is_set:
-                    self._protocol.disconnected(str(error), monotonic())
-
-    def _exchange(self, ready: Ready, limit: _Limit | None) -> None:
-        """Connect, send or receive. Wait until `ready.wake_at` at most."""
-        wait_s = max(0.001, (ready.wake_at if limit is None else min(ready.wake_at, limit.deadline)) - monotonic())
-        if ready.connect is not None:
-            connection = _open(*ready.connect, wait_s)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._socket = connection if self.tls is None else self.tls.wrap_socket(connection)
-            self._protocol.connected(monotonic())
-        elif self._socket is None:
-            # Looked up now, since gevent may have replaced it after the import.
-            (time.sleep if limit is None else limit.closed.wait)(wait_s)
-        elif self._unsent:
-            self._socket.settimeout(wait_s)
-            self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        else:
-            self._socket.settimeout(wait_s)
-            data = self._socket.recv(RECEIVE_BYTES)
-            if not data:
-                raise ConnectionError("the server has closed the connection")
-            self._protocol.received(data, monotonic())
-
-    def wake(self) -> None:
-        """Break the connection from another thread, so that a call that waits for the server looks at its limit."""
-        with self._closing, contextlib.suppress(OSError):
-            if self._socket is not None:
-                # Not the method of a TLS socket, which changes what the other thread is using.
-                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        self._notice_fork()
+        if self.is_closed:
+            return Unavailable(_CLOSED)
+        now = monotonic()
+        call = _Call(partial(begin, self._protocol, method, request, seen, now))
+        self._take_part(call, limit, now + self.timeout_s + LOST_S if seen is None else inf)
+        if call.outcome is None:
+            why = f"no answer within {self.timeout_s:g} s"
+            return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
+        return call.outcome
 
     def close(self) -> None:
-        with self._turn():
-            self.is_closed = True
-            self._helping.close()
-            self._twins.close()
-            self._protocol.close(monotonic())
+        """Refuse further calls, wait for those of other threads, and end the connection."""
+        self._notice_fork()
+        self._require_no_call()
+        self.is_closed = True
+        self._take_part(_Call(None), None, inf)
+
+    def wake(self) -> None:
+        """Let the thread that waits for the server look at the new calls, and at its limit."""
+        if self._is_polling and (bell := self._bell) is not None:
+            self._is_polling = False
+            bell.ring()
+
+    def _require_no_call(self) -> None:
+        """:raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever."""
+        if threading.get_ident() in self._threads:
+            raise RuntimeError(
+                "this interrupts another call of the same client; a signal handler needs a client of its own"
+            )
+
+    def _take_part(self, call: _Call, limit: _Limit | None, end: float) -> None:
+        """Wait until the call has an outcome. While it is the oldest, serve all calls, until `end` at most."""
+        self._require_no_call()
+        thread, threads, calls = threading.get_ident(), self._threads, self._calls
+        # Python handles signals only in calls and loops. So Ctrl-C can't come between these lines and their undoing.
+        threads[thread] = call
+        try:
+            calls.append(call)
+            self._news.append(call)
+            if calls[0] is not call:
+                self.wake()
+                while calls[0] is not call and call.outcome is None:
+                    call.gate.acquire(timeout=LOST_S)
+            if call.outcome is None:
+                self._serve(call, limit, end)
+        finally:
+            call.is_over = True
+            del threads[thread]
+            try:
+                calls.remove(call)
+            finally:
+                if call.outcome is None:
+                    self._news.append(call)
+                try:
+                    if calls:
+                        calls[0].wake()
+                except IndexError:
+                    pass  # That thread has just left.
+
+    # -- in the thread with the oldest call
+
+    def _serve(self, call: _Call, limit: _Limit | None, end: float) -> None:
+        call.is_serving = True
+        if call.start is None:
+            self._close()
+            return
+        try:
+            now = -inf
+            while call.outcome is None and now < end:
+                self._take_news()
+                now = monotonic()
+                if limit is not None:
+                    self._apply_limit(call, limit, now)
+                ready = self._act(now)
+                try:
+                    if ready.connect is not None:
+                        # Also if this call is over, since the protocol object waits for the attempt.
+                        self._connect(*ready.connect, _wait_s(ready.wake_at, limit))
+                    elif call.outcome is None:
+                        self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
+                    elif self._unsent:
+                        self._send()
+                except TimeoutError:
+                    continue
+                except OSError as error:
+                    self._protocol.disconnected(str(error), monotonic())
+                    self._disconnect()
+        except BaseException:
+            # Such as Ctrl-C. It may have come between any two steps. The next thread sends all calls again.
+            self._protocol.interrupted(monotonic())
             self._disconnect()
+            raise
+
+    def _take_news(self) -> None:
+        while self._news:
+            call = self._news.popleft()
+            if call.is_over:
+                self._begun.pop(call.id, None)
+                self._protocol.give_up(call.id)
+            elif call.start is not None:
+                try:
+                    call.id = call.start()
+                except TypeError as error:
+                    call.outcome = error
+                    call.wake()
+                else:
+                    self._begun[call.id] = call
+
+    def _apply_limit(self, call: _Call, limit: _Limit, now: float) -> None:
+        if limit.closed.is_set:
+            self._protocol.expire(call.id, _CLOSED)
+            self._protocol.interrupted(now)
+        elif now >= limit.deadline:
+            self._protocol.end_late(call.id, limit.timeout_s)
+
+    def _act(self, now: float) -> Ready:
+        """Ask the protocol object, and hand out the outcomes."""
+        ready = self._protocol.ready(now)
+        for call_id, outcome in ready.outcomes:
+            # An interrupted call may have left its outcome behind.
+            if (call := self._begun.pop(call_id, None)) is not None:
+                call.outcome = outcome
+                call.wake()
+        if ready.disconnect:
+            self._disconnect()
+        self._unsent += ready.data
+        return ready
+
+    def _connect(self, host: str, port: int, wait_s: float) -> None:
+        connection = _open(host, port, wait_s)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket = connection if self.tls is None else self.tls.wrap_socket(connection)
+        self._socket.setblocking(False)
+        self._bell = self._bell or Bell()
+        self._protocol.connected(monotonic())
+
+    def _exchange(self, wait_s: float, limit: _Limit | None) -> None:
+        """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
+        connection, bell = self._socket, self._bell
+        if connection is None or bell is None:
+            # Looked up now, since gevent may have replaced it after the import.
+            (time.sleep if limit is None else limit.closed.wait)(wait_s)
+            return
+        if self._unsent:
+            self._send()
+        # First this, then the look at the news. So each of them is either seen, or rings the bell.
+        self._is_polling = True
+        has_news = self._news or (limit is not None and limit.closed.is_set)
+        ready = _poll(connection.fileno(), bell.heard, bool(self._unsent), 0 if has_news else wait_s)
+        self._is_polling = False
+        if bell.heard in ready:
+            bell.silence()
+        if connection.fileno() not in ready:
+            return
+        try:
+            data = connection.recv(RECEIVE_BYTES)
+        except _NOT_NOW:
+            return
+        if not data:
+            raise ConnectionError("the server has closed the connection")
+        self._protocol.received(data, monotonic())
+
+    def _send(self) -> None:
+        assert self._socket is not None
+        try:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+        except _NOT_NOW:
+            return
+
+    def _close(self) -> None:
+        self._helping.close()
+        self._twins.close()
+        self._protocol.close(monotonic())
+        self._disconnect()
+        self._bell = None
 
     def _disconnect(self) -> None:
         self._unsent = b""
-        with self._closing:
-            if self._socket is not None:
-                self._socket.close()
-                self._socket = None
+        connection, self._socket = self._socket, None
+        if connection is not None:
+            connection.close()
+
+
+def _wait_s(wake_at: float, limit: _Limit | None) -> float:
+    return max(0.001, (wake_at if limit is None else min(wake_at, limit.deadline)) - monotonic())
+
+
+def _poll(connection: int, bell: int, has_unsent: bool, wait_s: float) -> Container[int]:
+    """Wait until one of two files can be read, or the connection takes unsent data. Return those that are ready."""
+    # Looked up now, since gevent replaces both functions. eventlet removes `poll`.
+    if not hasattr(select, "poll"):
+        return select.select([connection, bell], [connection] if has_unsent else [], [], wait_s)[0]
+    poll = select.poll()
+    poll.register(connection, select.POLLIN | select.POLLOUT if has_unsent else select.POLLIN)
+    poll.register(bell, select.POLLIN)
+    return dict(poll.poll(1000 * wait_s))
 
 
 class _Flag:
@@ -478,7 +627,6 @@ class Twin:
     def close(self) -> None:
         """See `Remote`."""
         self._closed.set()
-        # A client that has just gone to another call only has to connect again.
         for client in [*self._busy]:
             client.wake()
 
