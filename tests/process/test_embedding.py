@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import logging
 import multiprocessing
@@ -135,6 +136,31 @@ def test_a_failed_server_ends_its_calls_and_leaves_the_program_alone(tmp_path: p
             assert await server.call(Bank.deposit, "ann", 20) == 20
         with pytest.raises(Stopped, match="this server has stopped"):
             await server.call(Bank.balance, "ann")
+
+    asyncio.run(main())
+
+
+def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path: pathlib.Path) -> None:
+    paths = configure(tmp_path, 3)
+
+    async def main() -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            servers = [await stack.enter_async_context(txraft.serve(path, Bank)) for path in paths]
+            assert await servers[0].call(Bank.deposit, "bob", 1) == 1
+            [leader] = [server for server in servers if server.node.status().role == "leader"]
+            assert await leader.call(Bank.deposit, "bob", 1) == 2
+            assert "this program" in [each.address for each in leader._service._own_port._factory.connections]
+            logged = leader.node.raft.log.last_index
+            pending = asyncio.gather(*(leader.call(Bank.deposit, "ann", 1) for _ in range(50)))
+            while leader.node.raft.log.last_index == logged:
+                await asyncio.sleep(0)
+            leader.node.fail_with(StorageError("the disk is gone"))
+            await leader.when_failed()
+            with pytest.raises(Stopped, match="the disk is gone"):
+                await leader.call(Bank.balance, "ann")
+            assert sorted(await pending) == list(range(1, 51))
+            servers.remove(leader)
+            assert await servers[0].call(Bank.balance, "ann") == 50
 
     asyncio.run(main())
 

@@ -7,7 +7,6 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator, Callable
-from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from txraft.client.blocking import RECEIVE_BYTES, Twins
@@ -57,7 +56,7 @@ class AsyncClient(Generic[M]):
 
     async def __aenter__(self) -> AsyncClient[M]:
         self._home = HomeLoop()
-        self._loop = loop = self._home.loop
+        loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
         self._twins = Twins(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
@@ -78,7 +77,8 @@ class AsyncClient(Generic[M]):
         :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         """
         method = self._methods[method]
-        result: R = result_of(method, await self._outcome(method, args, kwargs))
+        assert self._driver is not None, "use the client in `async with`"
+        result: R = result_of(method, await self._home.outcome(self._driver, method, args, kwargs))
         return result
 
     @typed_like(AnyClient.watch)
@@ -122,16 +122,7 @@ class AsyncClient(Generic[M]):
         self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
     ) -> bytes | Exception:
         assert self._driver is not None, "use the client in `async with`"
-        if asyncio.get_running_loop() is not self._loop:
-            return await self._home.run(self._outcome, method, args, kwargs, seen, timeout_s)
-        outcomes: asyncio.Future[bytes | Exception] = self._loop.create_future()
-        call_id = self._driver.call(method, args, kwargs, partial(_end, outcomes), seen, timeout_s)
-        try:
-            return await outcomes
-        except BaseException:
-            # The task was cancelled.
-            self._driver.give_up(call_id)
-            raise
+        return await self._home.outcome(self._driver, method, args, kwargs, seen, timeout_s)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
         attempt = asyncio.ensure_future(_connect(link, host, port, self._tls))
@@ -139,12 +130,6 @@ class AsyncClient(Generic[M]):
         # asyncio itself keeps no reference to a task.
         self._attempts.add(attempt)
         attempt.add_done_callback(self._attempts.discard)
-
-
-def _end(outcomes: asyncio.Future[bytes | Exception], outcome: bytes | Exception) -> None:
-    # A cancelled task gives up its call only in the next turn, and the outcome may come before.
-    if not outcomes.done():
-        outcomes.set_result(outcome)
 
 
 async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None) -> None:

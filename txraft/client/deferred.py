@@ -24,6 +24,11 @@ from txraft.net.tcp import tune, why_lost, why_not_connected, write_now
 M = TypeVar("M")
 R = TypeVar("R")
 
+_OTHER_THREAD = (
+    "only the reactor's thread may call this; in other threads, use call_blocking of the server, "
+    "twisted.internet.threads.blockingCallFromThread, or txraft.client.connect"
+)
+
 
 class DeferredClient(Generic[M]):
     """
@@ -71,8 +76,13 @@ class DeferredClient(Generic[M]):
         :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         :raises TypeError: the arguments are wrong.
         """
-        method = self._driver.methods[method]
-        return self._outcome(method, args, kwargs).addCallback(partial(result_of, method))
+        if is_other_thread(self._reactor):
+            raise RuntimeError(_OTHER_THREAD)
+        driver = self._driver
+        method = driver.methods[method]
+        result: Deferred[R] = Deferred(lambda _: driver.give_up(call_id))
+        call_id = driver.call(method, args, kwargs, partial(_fire, result, method))
+        return result
 
     @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
@@ -95,10 +105,7 @@ class DeferredClient(Generic[M]):
         self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
     ) -> Deferred[bytes | Exception]:
         if is_other_thread(self._reactor):
-            raise RuntimeError(
-                "only the reactor's thread may call this; in other threads, use call_blocking of the server, "
-                "twisted.internet.threads.blockingCallFromThread, or txraft.client.connect"
-            )
+            raise RuntimeError(_OTHER_THREAD)
         outcomes: Deferred[bytes | Exception] = Deferred(lambda _: self._driver.give_up(call_id))
         call_id = self._driver.call(method, args, kwargs, outcomes.callback, seen, timeout_s)
         return outcomes
@@ -113,6 +120,15 @@ class DeferredClient(Generic[M]):
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel
         attempt.addErrback(lambda failure: link.lost(why_not_connected(failure.value)))
+
+
+def _fire(deferred: Deferred[Any], method: Callable[..., Any], outcome: bytes | Exception) -> None:
+    try:
+        result = result_of(method, outcome)
+    except Exception:
+        deferred.errback()
+    else:
+        deferred.callback(result)
 
 
 def caller_of(client: DeferredClient[Any]) -> LoopCaller:

@@ -6,10 +6,10 @@ import inspect
 import os
 import random
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Protocol, cast
 
-from txraft.client.protocol import ClientProtocol
+from txraft.client.protocol import ClientProtocol, Narrow
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
 from txraft.typed.machine import name_parts
 from txraft.typed.narrowing import narrow
@@ -128,8 +128,8 @@ class Driver:
         self.pid: int | None = os.getpid()
         self.methods = Methods(machine)
         self._call_later = call_later
-        self._call_soon = call_soon
-        self._connect = connect
+        self.call_soon = call_soon
+        self.connect = connect
         self._waiting: dict[int, OnOutcome] = {}
         self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
@@ -173,7 +173,8 @@ class Driver:
             if self._outcomes:
                 self._run_soon()
             return call_id
-        self._run_soon()
+        if self._soon is None:
+            self._run_soon()
         self._new_calls += 1
         if self._new_calls == GROUP_CALLS:
             # Callers get outcomes only after this turn. They may make further calls then.
@@ -205,7 +206,7 @@ class Driver:
     def _run_soon(self) -> None:
         """Call `run` at the end of this turn, so that its calls travel together."""
         if self._soon is None:
-            self._soon = self._call_soon(self._end_turn)
+            self._soon = self.call_soon(self._end_turn)
 
     def _end_turn(self) -> None:
         self._soon = None
@@ -231,7 +232,7 @@ class Driver:
         if ready.connect is not None:
             self.pid = self.pid or os.getpid()
             self.link = Link(self)
-            self._connect(self.link, *ready.connect)
+            self.connect(self.link, *ready.connect)
         if ready.data and self.link is not None:
             self.link.write(ready.data)
         self._wake_at(ready.wake_at)
@@ -282,12 +283,17 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     :param seen: None: an ordinary call. Else the call watches a query. See `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
-    is_command, narrowing = signature_of(method).is_command, partial(narrow, method)
+    is_command, narrowing = _about(method)
     if seen is None:
         return protocol.command(request, now, narrowing) if is_command else protocol.query(request, now, narrowing)
     if is_command:
         raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
     return protocol.watch(request, seen, now, narrowing)
+
+
+@cache
+def _about(method: Callable[..., Any]) -> tuple[bool, Narrow]:
+    return signature_of(method).is_command, partial(narrow, method)
 
 
 def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:

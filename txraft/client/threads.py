@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import os
 from collections.abc import Callable, Coroutine
+from functools import partial
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from txraft.client.driver import FORKED
+from txraft.client.driver import FORKED, Driver, OnOutcome
 from txraft.errors import Stopped
 
 R = TypeVar("R")
@@ -30,21 +31,58 @@ class HomeLoop:
         """Do something on the home loop, and wait for it on the loop that runs now."""
         if asyncio.get_running_loop() is self.loop:
             return await work(*arguments)
-        return await asyncio.wrap_future(self._submit(work, *arguments))
+        self._require_running()
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(*arguments), self.loop))
 
-    def block(self, work: Callable[..., Coroutine[Any, Any, R]], *arguments: Any) -> R:
+    async def outcome(
+        self,
+        driver: Driver,
+        method: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        seen: bytes | None = None,
+        timeout_s: float | None = None,
+    ) -> bytes | Exception:
+        """Make a call with a driver of the home loop, and wait for it on the loop that runs now. See `Driver.call`."""
+        if asyncio.get_running_loop() is not self.loop:
+            return await self.run(self.outcome, driver, method, args, kwargs, seen, timeout_s)
+        future: asyncio.Future[bytes | Exception] = asyncio.Future(loop=self.loop)
+        call_id = driver.call(method, args, kwargs, partial(_end, future), seen, timeout_s)
+        try:
+            return await future
+        except BaseException:
+            # The task was cancelled.
+            driver.give_up(call_id)
+            raise
+
+    def block(self, start: Callable[[OnOutcome], object]) -> bytes | Exception:
         """
-        Do something on the home loop, and block this thread until it is done.
+        Let `start` begin a call on the home loop, and block this thread until the call has its outcome.
 
         :raises RuntimeError: this is the thread of the home loop.
         """
         if asyncio._get_running_loop() is self.loop:
             raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")
-        return self._submit(work, *arguments).result()
+        self._require_running()
+        outcomes: SimpleQueue[bytes | Exception] = SimpleQueue()
 
-    def _submit(self, work: Callable[..., Coroutine[Any, Any, R]], *arguments: Any) -> concurrent.futures.Future[R]:
+        def begin() -> None:
+            try:
+                start(outcomes.put)
+            except Exception as error:
+                outcomes.put(error)
+
+        self.loop.call_soon_threadsafe(begin)
+        return outcomes.get()
+
+    def _require_running(self) -> None:
         if self.is_forked:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
             raise Stopped("the event loop of this client or server has ended; call it inside of its `async with`")
-        return asyncio.run_coroutine_threadsafe(work(*arguments), self.loop)
+
+
+def _end(future: asyncio.Future[bytes | Exception], outcome: bytes | Exception) -> None:
+    # A cancelled task gives up its call only in the next turn, and the outcome may come before.
+    if not future.done():
+        future.set_result(outcome)

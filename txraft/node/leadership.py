@@ -183,6 +183,12 @@ class Succession:
             lambda failure: self._log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()),
         )
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether this server says of itself that it could lead: it can serve, has caught up, and isn't stopping."""
+        raft = self._server.live_raft()
+        return raft is not None and raft.readiness is Readiness.READY
+
     def step_aside(self, why: str) -> None:
         """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
         leader = self._leader

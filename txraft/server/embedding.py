@@ -19,23 +19,26 @@ from twisted.application.service import Service
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
+from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.threads import blockingCallFromThread, deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
-from txraft.client.driver import FORKED
+from txraft.client.driver import FORKED, OnOutcome, news_of, result_of
 from txraft.client.remote import part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, TwistedClient, typed_like
 from txraft.client.threads import HomeLoop
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
 from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
+from txraft.frontend import Host
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server import late_addresses, processes
 from txraft.server.assembly import Server, make_server, with_collector
+from txraft.server.direct import OwnPort
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
@@ -50,6 +53,8 @@ POLL_S = 0.1
 """How often a worker looks whether the worker that runs the server has ended."""
 LOCKING_S = 3.0
 """How long a worker that has bound the ports may take to lock the data directory."""
+FAILOVER_S = 5.0
+"""How long the other servers get to answer the calls that were pending when this server failed."""
 
 _log = Logger()
 
@@ -101,6 +106,9 @@ class RaftService(Service):
         self._reactor = reactor
         self._server: ServerService | None = None
         self._client: DeferredClient[Any] | None = None
+        self._own_port: OwnPort | None = None
+        # After a failure: the timer that ends the pending calls, and the function that it calls.
+        self._failover: tuple[IDelayedCall, Callable[[], None]] | None = None
         self._stopped: Deferred[Any] = succeed(None)
         self._why_stopped = "this server hasn't been started"
 
@@ -143,9 +151,7 @@ class RaftService(Service):
     def _start_server(self, plan: Plan, made: Server) -> None:
         self.node = made.node
         parts = with_collector(made, plan.config, self._reactor, by_default=False)
-        self._server = ServerService(
-            made.node, parts, lambda: self._stop(f"this server has stopped: {made.node.failure}")
-        )
+        self._server = ServerService(made.node, parts, partial(self._fail, made.node))
         try:
             self._server.privilegedStartService()
             self._server.startService()
@@ -160,6 +166,8 @@ class RaftService(Service):
             ports += [port for part in made.parts if isinstance(part, FrontEnd) for port in part.port_numbers()]
             processes.own(self._server, config, filter(None, ports))
             self._tell_tools(plan)
+            self._own_port = _own_port(plan, made)
+            self._attach_client()
 
     def _tell_tools(self, plan: Plan) -> None:
         """Let commands such as `raftctl recover` know the settings and the state machine."""
@@ -178,11 +186,18 @@ class RaftService(Service):
 
     def _start_client(self, plan: Plan) -> None:
         if isinstance(plan.plugin, TypedPlugin):
-            address = format_address(plan.config.rpc_bind_ip, plan.config.client_port)
-            user, password = self._login
+            address, (user, password) = _client_address(plan), self._login
             self._client = DeferredClient(
                 self._reactor, plan.plugin.machine, address, tls_dir=plan.config.tls_dir, user=user, password=password
             )
+            if isinstance(self._reactor, LoopReactor):
+                self._client._driver.call_soon = self._reactor.loop.call_soon
+            self._attach_client()
+
+    def _attach_client(self) -> None:
+        """Join the client and the server, once both exist. A worker has its client before it takes over the server."""
+        if self._client is not None and self._own_port is not None:
+            self._own_port.attach(self._client._driver)
 
     def stopService(self) -> Deferred[Any]:
         """Stop the server. Fires when its ports and files are closed. Calls without a result fail."""
@@ -191,7 +206,28 @@ class RaftService(Service):
         if self._pid != os.getpid():
             return succeed(None)
         self._stop("this server has stopped")
-        return DeferredList([self._stopped])
+        stopped = DeferredList([self._stopped])
+        self._end_failover()
+        return stopped
+
+    def _fail(self, node: RaftNode) -> None:
+        """Stop after a failure. If the other servers are a majority, they may still answer the pending calls."""
+        why, client = f"this server has stopped: {node.failure}", self._client
+        if client is None or not _others_are_a_majority(node):
+            self._stop(why)
+            return
+        self._why_stopped, self._client = why, None
+        self._end_failover()
+        self._failover = self._reactor.callLater(FAILOVER_S, self._end_failover), partial(client.close, why)
+        self._stop_server()
+
+    def _end_failover(self) -> None:
+        failover, self._failover = self._failover, None
+        if failover is not None:
+            timer, end_calls = failover
+            if timer.active():
+                timer.cancel()
+            end_calls()
 
     def _stop(self, why: str) -> None:
         """Stop everything, unless that has already begun."""
@@ -201,7 +237,7 @@ class RaftService(Service):
             self._stop_server(None if client is None else partial(client.close, why))
 
     def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
-        server, self._server = self._server, None
+        server, self._server, self._own_port = self._server, None, None
         # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
         if server is not None:
             self._stopped = Deferred().addCallback(lambda _: processes.disown(server))
@@ -271,6 +307,26 @@ class RaftService(Service):
     def _require_own_process(self) -> None:
         if self._pid != os.getpid():
             raise RuntimeError(FORKED)
+
+
+def _client_address(plan: Plan) -> str:
+    return format_address(plan.config.rpc_bind_ip, plan.config.client_port)
+
+
+def _own_port(plan: Plan, made: Server) -> OwnPort | None:
+    """Return the server's port for clients of a typed machine, or None if it has none."""
+    for part in made.parts:
+        for host in part:
+            if isinstance(plan.plugin, TypedPlugin) and isinstance(part, FrontEnd) and isinstance(host, Host):
+                return OwnPort(made.node, host.ports[0].factory, _client_address(plan), part.accepting)
+    return None
+
+
+def _others_are_a_majority(node: RaftNode) -> bool:
+    if node.raft is None:
+        return False
+    voters = node.raft.membership.voters
+    return 2 * len({*voters} - {node.raft.server_id}) > len(voters)
 
 
 def serve(
@@ -393,7 +449,13 @@ class AsyncServer:
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
-        return await self._at_home().run(_outcome_of, partial(self._service.call, method, *args, **kwargs))
+        home, client = self._home, self._service._client
+        if home is None or client is None:
+            raise Stopped(self._service._why_stopped)
+        driver = client._driver
+        method = driver.methods[method]
+        result: R = result_of(method, await home.outcome(driver, method, args, kwargs))
+        return result
 
     @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
@@ -402,8 +464,16 @@ class AsyncServer:
 
         :raises RuntimeError: this is the thread of the server's event loop, or another process.
         """
-        result: R = self._at_home().block(_outcome_of, partial(self._service.call, method, *args, **kwargs))
-        return result
+        home, service = self._at_home(), self._service
+
+        def start(on_outcome: OnOutcome) -> None:
+            nonlocal method
+            driver = service._running_client()._driver
+            method = driver.methods[method]
+            driver.call(method, args, kwargs, on_outcome)
+
+        outcome = home.block(start)
+        return cast(R, result_of(method, outcome))
 
     @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
@@ -412,18 +482,17 @@ class AsyncServer:
 
         See `txraft.client.AsyncClient.watch`.
         """
-        results = self._service.watch(method, *args, **kwargs)
+        driver = self._service._running_client()._driver
+        method, seen = driver.methods[method], b""
         while True:
-            yield await self._at_home().run(_outcome_of, lambda: Deferred.fromCoroutine(_next_of(results)))
+            result, seen = news_of(method, await self._at_home().outcome(driver, method, args, kwargs, seen))
+            yield cast(R, result)
 
     @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """See `RaftService.part`."""
-        caller, home = caller_of(self._service._running_client()), self._at_home()
-
-        async def outcome(*arguments: Any) -> Any:
-            return await home.run(_outcome_of, partial(cast(Any, caller.outcome), *arguments))
-
+        client = self._service._running_client()
+        caller, outcome = caller_of(client), partial(self._at_home().outcome, client._driver)
         return part_for(
             self._service._machine, part, attrs.evolve(caller, outcome=outcome, sleep=asyncio.sleep, is_asyncio=True)
         )
@@ -441,10 +510,6 @@ class AsyncServer:
         if self._home is None:
             raise Stopped(self._service._why_stopped)
         return self._home
-
-
-async def _next_of(results: AsyncGenerator[R, None]) -> R:
-    return await anext(results)
 
 
 async def _outcome_of(begin: Callable[[], Deferred[R]]) -> R:
@@ -484,6 +549,7 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
+        self.loop = loop
         self.startRunning(installSignalHandlers=False)
 
     def installWaker(self) -> None:
