@@ -52,6 +52,14 @@ def serve(listener: socket.socket, handle: Any = None) -> None:
             threading.Thread(target=handle or answer, args=(connection,), daemon=True).start()
 
 
+# A client may close its connection before it has read the answer to a `Hello`.
+@contextlib.contextmanager
+def until_reset() -> Iterator[None]:
+    with contextlib.suppress(ConnectionError):
+        yield
+
+
+@until_reset()
 def answer(connection: socket.socket) -> None:
     reader: Reader[Request] = Reader(Request, 1 << 20)
     deposits = 0
