@@ -34,6 +34,7 @@ html_copy_source = False
 
 NAVIGATION = {
     "Tutorials": [
+        "tutorial",
         "start",
     ],
     "How-to: write a program": [
@@ -69,6 +70,8 @@ NAVIGATION = {
         "raftcore",
     ],
     "Explanation": [
+        "how-it-works",
+        "glossary",
         "promises",
         "identity",
         "snapshots",

@@ -56,9 +56,10 @@ def free_ports(count: int) -> list[int]:
     return [_take([0]) for _ in range(count)]
 
 
-def free_base_port(servers: int = 3) -> int:
-    """A port for `raftctl dev --base-port`: it takes some from there on, and 100 and 200 above that."""
-    return _take([more + number for more in (0, 100, 200) for number in range(servers)])
+def free_base_port(servers: int = 3, calls_over_http: bool = False) -> int:
+    """A port for `raftctl dev --base-port`: it takes some from there on, 100 and 200 above that, and 300 for HTTP."""
+    steps = (0, 100, 200, 300) if calls_over_http else (0, 100, 200)
+    return _take([more + number for more in steps for number in range(servers)])
 
 
 def _are_free(ports: Sequence[int]) -> bool:

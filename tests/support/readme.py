@@ -16,10 +16,15 @@ PAGES = {"README.md": (ROOT / "README.md").read_text()} | {
 }
 """Text by file name."""
 
+_SEARCHED = [page for page in PAGES if page != "tutorial.md"]
+"""Where commands are found by their beginning. The tutorial's test runs that page as a whole."""
+
 CURL = """
 import ssl, sys, urllib.request
 options, url = dict(zip(sys.argv[1:-1:2], sys.argv[2:-1:2])), sys.argv[-1]
 headers = dict([options["-H"].split(": ", 1)]) if "-H" in options else {}
+if "--json" in options:
+    headers["Content-Type"], options["-d"] = "application/json", options["--json"]
 data = options["-d"].encode() if "-d" in options else None
 context = ssl.create_default_context(cafile=options.get("--cacert"))
 context.set_alpn_protocols(["h2", "http/1.1"])
@@ -38,7 +43,7 @@ def blocks(language: str, page: str = "README.md") -> list[str]:
 
 def commands() -> list[str]:
     """Return every command that the pages tell their reader to run."""
-    lines = [line for page in PAGES for block in blocks("console", page) for line in block.splitlines()]
+    lines = [line for page in _SEARCHED for block in blocks("console", page) for line in block.splitlines()]
     return [line.removeprefix("$ ") for line in lines if line.startswith("$ ")]
 
 
@@ -54,7 +59,7 @@ def transcript(start: str) -> list[str]:
     """Return the lines that are shown below the command that starts so, up to the next command."""
     found = {
         block.split(f"$ {start}")[1].split("\n", 1)[1].split("$ ")[0]
-        for page in PAGES
+        for page in _SEARCHED
         for block in blocks("console", page)
         if f"$ {start}" in block
     }
