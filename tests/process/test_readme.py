@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import os
 import pathlib
@@ -12,22 +13,25 @@ import shlex
 import shutil
 import sys
 import textwrap
+import urllib.error
+import urllib.request
 
 import pytest
 import redis
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.support.processes import ROOT, ask, converse, free_base_port, free_ports, run, started, wait_until
+from tests.support.processes import DEADLINE_S, ROOT, ask, converse, free_ports, run, started, wait_until
 from tests.support.readme import PAGES, Shell, blocks, command, transcript
+from tests.support.walkthrough import Reader
+
+LEFTOVERS = shutil.ignore_patterns("raft-*", "twistd.pid", "__pycache__")
+"""What somebody who has followed the README leaves in examples/bank."""
 
 
 class ReadmeTests(SynchronousTestCase):
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
         counter, lottery = "counter/txraft_counter/machine.py", "lottery/test_lottery.py"
-        *bank, shop = blocks("python")
-        for line in shop.splitlines():
-            self.assertIn(line.partition("  #")[0].removesuffix(" None:"), (ROOT / "examples/shop/shop.py").read_text())
-        for excerpt, file in zip(bank, ("bank.py", "deposit.py"), strict=True):
+        for excerpt, file in zip(blocks("python"), ("bank.py", "deposit.py"), strict=True):
             self.assertIn(excerpt, (ROOT / "examples" / "bank" / file).read_text())
         pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
         for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
@@ -103,23 +107,18 @@ def test_one_server_answers_by_hand_and_to_redis_clients(shell: Shell, tmp_path:
 
 
 @pytest.mark.process
-def test_three_servers_go_on_without_their_leader(shell: Shell, tmp_path: pathlib.Path) -> None:
-    base_port = free_base_port()
-    output = tmp_path / "output"
-    with started(shell(command("raftctl dev --nodes") + f" --base-port {base_port}"), tmp_path) as raftctl:
-        wait_until(lambda: "The cluster is ready" in output.read_text(), "the table")
-        [(name, port, pid)] = re.findall(r"(?m)^(n\d) +leader +127.0.0.1:(\d+) .* (\d+)$", output.read_text())
-        other = base_port if int(port) != base_port else base_port + 1
-        put = "redis-cli -p 8879 set"
-        wait_until(lambda: [redis_cli(command(put), other)] == transcript(put), "a leader")
-        os.kill(int(pid), int(shlex.split(command("kill -9"))[1].lstrip("-")))
-        get = "redis-cli -p 8879 get"
-        wait_until(lambda: [redis_cli(command(get), other)] == transcript(get), "another leader")
-        again = command("twistd -n --pidfile= raftcore").replace("/n2/", f"/{name}/")
-        with started(shell(again), tmp_path):
-            wait_until(lambda: ask(int(port), "get fruit"), "the third server, started again")
-        raftctl.terminate()
-        raftctl.wait(30)
+def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
+    reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack)
+    example = PAGES["README.md"].partition("## Example")[2].partition("**Call it from Python**")[0]
+    reader.follow(example)
+    [page] = re.findall(r"<(http:.*)>", example)
+    titles = []
+    for port in ("9077", "9078", "9079"):
+        url = reader.with_real_ports(page.replace("9077", port))
+        with contextlib.suppress(urllib.error.URLError), urllib.request.urlopen(url, timeout=DEADLINE_S) as response:
+            titles.append(re.search(r"<title>(.*)</title>", response.read().decode())[1])
+    assert len(titles) == 2 and all("Application" in title for title in titles), titles
+    reader.press_ctrl_c()
 
 
 @pytest.mark.process
@@ -137,21 +136,15 @@ def test_the_counter_counts(shell: Shell, tmp_path: pathlib.Path) -> None:
 @pytest.mark.process
 def test_the_bank_is_served(shell: Shell, tmp_path: pathlib.Path) -> None:
     port, rpc_port = free_ports(2)
-    examples = tmp_path / "examples" / "bank"
-    examples.mkdir(parents=True)
-    shutil.copy(ROOT / "raft.conf", tmp_path)
-    for name in ("bank.py", "deposit.py"):
-        (examples / name).write_text((ROOT / "examples" / "bank" / name).read_text().replace("29921", str(port)))
+    examples = shutil.copytree(ROOT / "examples" / "bank", tmp_path / "examples" / "bank", ignore=LEFTOVERS)
+    (examples / "deposit.py").write_text((examples / "deposit.py").read_text().replace("29921", str(port)))
+    before = sorted(os.listdir(tmp_path))
     ports = f" --set client_port={port} --set rpc_port={rpc_port} --set http_server_port=off"
-    line = command("twistd -n raftcore --config ../../raft.conf --set state_machine=bank:Bank")
-    with started(shell(line + ports), examples):
-        for balance in ("20\n", "40\n"):
-            paid = run(shell(command("python deposit.py").replace("python", sys.executable)), examples)
-            assert (paid.returncode, paid.stdout) == (0, balance), paid.stderr
-    line = f"{command('raftctl dev --machine bank')} --base-port {free_base_port()}"
-    shutil.copy(examples / "bank.py", tmp_path)
-    with started(shell(line), tmp_path):
-        wait_until(lambda: "The cluster is ready" in (tmp_path / "output").read_text(), "a leader")
+    with started(shell(command("twistd -n raftcore --set state_machine=bank:Bank") + ports), examples):
+        paid = run(shell(command("python deposit.py").replace("python", sys.executable)), examples)
+        assert (paid.returncode, paid.stdout.splitlines()) == (0, transcript("python deposit.py")), paid.stderr
+    assert (examples / "raft-data" / "raft.state").exists()
+    assert sorted(os.listdir(tmp_path)) == before, "the checkout's root stays as it was"
 
 
 @pytest.mark.process
