@@ -34,7 +34,7 @@ class Server:
         factory = self.reactor.tcpClients[0][2]
         self.protocol = factory.buildProtocol(None)
         self.protocol.makeConnection(self.transport)
-        assert self.requests() == [Hello(1, joins=True)]
+        assert self.requests() == [Hello(1, joins=True, packs=True)]
         self.send(Welcome(1, (), "", 1000))
 
     def send(self, reply: Any) -> None:
@@ -263,7 +263,7 @@ def test_the_event_loop_may_have_transports_of_its_own() -> None:
                 await client.call(Bank.balance, "ann")
 
     asyncio.run(main())
-    assert Reader[Request](Request, 1 << 20).feed(transport.value())[0] == Hello(1, joins=True)
+    assert Reader[Request](Request, 1 << 20).feed(transport.value())[0] == Hello(1, joins=True, packs=True)
 
 
 def test_a_cancelled_task_ends_and_closing_fails_the_others() -> None:

@@ -180,7 +180,7 @@ def test_a_leader_that_could_not_be_reached_is_tried_again_ever_less_often() -> 
         if client.address == "d:7":
             moments.append(client.now)
             client.lose()
-        elif Hello(VERSION, joins=True) in client.requests:
+        elif Hello(VERSION, joins=True, packs=True) in client.requests:
             client.welcome(leader="d:7")
         else:
             client.sleep()
@@ -335,7 +335,7 @@ def test_an_overloaded_server_is_asked_again_after_a_pause() -> None:
         before = client.now
         while not client.commands:
             client.sleep()
-            if client.requests[:1] == [Hello(VERSION, joins=True)]:
+            if client.requests[:1] == [Hello(VERSION, joins=True, packs=True)]:
                 client.welcome()
         pauses.append(client.now - before)
         assert client.commands == [("S", 1, 1, b"command")]
@@ -534,7 +534,7 @@ def test_a_watch_waits_for_any_time_while_its_server_answers() -> None:
     client.reply(Unchanged(watch))
     while client.now < 100:
         client.sleep()
-        if Hello(VERSION, joins=True) in client.requests:
+        if Hello(VERSION, joins=True, packs=True) in client.requests:
             client.welcome()
     assert client.outcomes == {}
     client.reply(Result(watch, b"new"))

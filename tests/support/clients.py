@@ -90,7 +90,7 @@ class Client:
         self, servers: tuple[str, ...] = (), leader: str = "", version: int = VERSION, joins: bool = True
     ) -> None:
         """Answer `Hello`."""
-        assert Hello(VERSION, joins=True) in self.requests, self.requests
+        assert Hello(VERSION, joins=True, packs=True) in self.requests, self.requests
         self.reply(Welcome(version, servers, leader, 1000, joins))
 
     def open(self, session: str = "S") -> None:

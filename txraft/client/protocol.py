@@ -10,14 +10,18 @@ A driver owns the connection and the clock. It tells this object what happened, 
 Only one server is connected at a time: the leader, if possible. When the connection is lost, or when another server
 leads, all calls without an outcome are sent again. Commands belong to a session, so the cluster carries out each of
 them once. See docs/sessions.md.
+
+Commands that wait together travel as a pack (`txraft.typed.packs`), once the server has sent `Costs`. Drivers don't
+notice that: each call keeps its id, its deadline and its outcome.
 """
 
 from __future__ import annotations
 
+import copy
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import count
+from itertools import count, islice, repeat
 from math import inf
 
 import attrs
@@ -34,6 +38,8 @@ from txraft.errors import (
     Unavailable,
 )
 from txraft.net.addresses import format_address, parse_address
+from txraft.typed import packs
+from txraft.typed.calls import name_of_call
 from txraft.typed.wire import (
     DEFAULT_PORT,
     JOINABLE,
@@ -44,10 +50,12 @@ from txraft.typed.wire import (
     MAX_RESULT_BYTES,
     VERSION,
     Command,
+    Costs,
     Forget,
     Hello,
     Open,
     Opened,
+    Pack,
     Query,
     Reader,
     Reason,
@@ -100,6 +108,9 @@ _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
 )
 """Which replies a call may get, by its kind."""
 
+_each: Callable[[Iterable[object]], None] = deque[object](maxlen=0).extend
+"""Exhausts an iterator, much faster than a loop."""
+
 Narrow = Callable[[bytes, bytes], bytes]
 """Gets a call and `Result.methods`. Returns the call as the version in force has it, or empty bytes."""
 
@@ -123,6 +134,11 @@ class _Session:
     def lowest(self) -> int:
         return next(iter(self.unanswered), self.last_sequence + 1)
 
+    @property
+    def room(self) -> int:
+        """How many more calls may be under way."""
+        return self.lowest + self.window - self.last_sequence - 1
+
     def add(self, call: _Call) -> bool:
         """Give a call its place in the session. Return False if there is no room now."""
         sequence = self.last_sequence + 1
@@ -131,6 +147,9 @@ class _Session:
             if self.unanswered and sequence >= self.stop:
                 return False
         self.last_sequence = call.sequence = sequence
+        if call.members:
+            # A pack skips a number for each further call. So the window bounds the outcomes that the servers keep.
+            self.last_sequence += len(call.members) - 1
         self.unanswered[sequence] = call
         call.session = self
         return True
@@ -138,12 +157,18 @@ class _Session:
 
 class _Call(msgspec.Struct, eq=False):
     """
-    A call without an outcome.
+    A call without an outcome, or a pack of such calls.
+
+    A pack is a command that only the session and the connection know. Its members have the callers and the deadlines.
 
     :ivar seen: for a watch, the digest of the outcome that the caller knows.
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar is_in_doubt: whether an attempt may have been carried out, although it has no answer.
+    :ivar is_alone: whether it must not travel in a pack.
+    :ivar pack: the pack in which it travels.
+    :ivar members: the calls of a pack.
+    :ivar wanted: how many of them aren't over.
     """
 
     id: int
@@ -158,6 +183,48 @@ class _Call(msgspec.Struct, eq=False):
     refusals: int = 0
     is_in_doubt: bool = False
     is_over: bool = False
+    is_alone: bool = False
+    pack: _Call | None = None
+    members: Sequence[_Call] = ()
+    wanted: int = 0
+
+
+@attrs.define
+class _Costs:
+    """
+    How long a server expects calls to take, in microseconds.
+
+    :ivar by_start: the same as `by_name`, by the bytes of a call up to the end of the name. Those are quicker to get.
+    """
+
+    by_name: dict[str, int]
+    by_start: dict[bytes, float] = attrs.field(factory=dict)
+
+    def first_of(self, calls: Iterable[_Call], max_bytes: int) -> list[_Call]:
+        """Return as many of the first calls as may be in one pack."""
+        members, by_start = [], self.by_start
+        left_us: float = packs.MAX_PACK_US
+        overhead = packs.OVERHEAD_BYTES
+        left_bytes = max_bytes - overhead
+        for call in calls:
+            # A call that has a place in a session may be in the log, so it must keep that place.
+            if call.session is not None or call.is_over or call.is_alone:
+                break
+            body = call.body
+            start = body[: body.find(b"/")]
+            left_us -= by_start.get(start) or by_start.setdefault(start, self._of(body))
+            left_bytes -= len(body) + overhead
+            if left_us < 0 or left_bytes < 0:
+                break
+            members.append(call)
+        return members
+
+    def _of(self, body: bytes) -> float:
+        """A method that has never run may take any time."""
+        try:
+            return self.by_name.get(name_of_call(body), inf)
+        except ValueError:
+            return inf
 
 
 @attrs.define(eq=False)
@@ -174,6 +241,7 @@ class _Connection:
     :ivar watches: the watches without a result.
     :ivar forgotten: the watches that the server doesn't know to be over.
     :ivar is_leaving: whether to go to the leader as soon as nothing is pending. Until then, no requests are sent.
+    :ivar costs: None until the server allows packs.
     """
 
     address: str
@@ -188,6 +256,7 @@ class _Connection:
     watches: dict[int, _Call] = attrs.field(factory=dict)
     forgotten: list[int] = attrs.field(factory=list)
     is_leaving: bool = False
+    costs: _Costs | None = None
 
     def add(self, call: _Call) -> None:
         if call.kind is _WATCH:
@@ -248,7 +317,7 @@ class ClientProtocol:
         rng.shuffle(self._configured)
         self._rng = rng
         self._timeout_s = timeout_s
-        self._hello = Hello(VERSION, True, *login)
+        self._hello = Hello(VERSION, True, *login, packs=True)
         self._ids = count(1)
         # All have the same timeout, so the first one has the earliest deadline.
         self._calls: dict[int, _Call] = {}
@@ -273,6 +342,8 @@ class ClientProtocol:
         self._avoided: dict[str, tuple[float, float]] = {}
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._why_closed = ""
+        self.home: Callable[[], str] = str
+        """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
 
     # -- what the driver reports
 
@@ -471,13 +542,21 @@ class ClientProtocol:
 
     def _take(self, connection: _Connection, reply: Reply, now: float) -> str:
         # Most replies are results, and `isinstance` is only fast if it finds the exact type.
-        if not isinstance(reply, Result) and isinstance(reply, Welcome):
-            return self._welcomed(connection, reply, now)
+        if not isinstance(reply, Result):
+            if isinstance(reply, Welcome):
+                return self._welcomed(connection, reply, now)
+            if isinstance(reply, Costs):
+                connection.costs = _Costs(reply.call_us)
+                return ""
         call = connection.pending.get(reply.id) or connection.watches.get(reply.id)
         if call is None or type(reply) not in _REPLIES[call.kind]:
             raise ProtocolError(f"unexpected {type(reply).__name__} for request {reply.id}")
         if isinstance(reply, Result):
             self._moves = 0
+            if call.members:
+                self._take_outcomes(call, packs.outcomes_in(reply.outcome))
+                connection.remove(call)
+                return ""
             connection.remove(call)
             if not (reply.methods and self._send_narrowed(call, reply.methods, now)):
                 self._end(call, reply.outcome)
@@ -493,6 +572,29 @@ class ClientProtocol:
         connection.remove(call)
         self._session, self._is_opening = _Session(reply.session, reply.window), False
         return ""
+
+    def _take_outcomes(self, pack: _Call, outcomes: list[bytes]) -> None:
+        """Give each call of a pack its outcome."""
+        members = pack.members
+        if len(outcomes) != len(members):
+            raise ProtocolError(f"{len(outcomes)} outcomes for the {len(members)} calls of request {pack.id}")
+        self._close_pack(pack)
+        # Results begin with `=` and exceptions with `!`, which both sort before the other kinds.
+        if pack.wanted == len(members) and max(outcomes) < b"?":
+            ids = [call.id for call in members]
+            self._outcomes += zip(ids, outcomes, strict=True)
+            _each(map(self._calls.pop, ids))
+            return
+        for call, outcome in zip(members, outcomes, strict=True):
+            call.pack = None
+            if outcome.startswith(b"?"):
+                # It did nothing. Alone, it gets the advice and the methods that a narrower call needs.
+                call.is_alone = True
+            elif outcome.startswith(packs.NOT_KEPT):
+                self._end(call, AnswerNotKept(outcome[1:].decode(errors="replace")))
+            else:
+                self._end(call, outcome)
+        self._send_again(members)
 
     def _send_narrowed(self, call: _Call, methods: bytes, now: float) -> bool:
         """Send a call again that the version in force has refused. Return False if that version has no such call."""
@@ -522,8 +624,12 @@ class ClientProtocol:
         self._avoided.pop(connection.address, None)
         self._members = list(filter(None, map(_valid_address, welcome.servers)))
         self._leader = _valid_address(welcome.leader)
+        home = self.home()
+        # Only after a result. Otherwise, a home that refuses would get the calls back before the leader has seen them.
+        if home and home != connection.address and not self._moves:
+            self._leader = home
         # If the leader can't be reached from here, this server may still forward requests to it.
-        can_follow = self._may_follow(self._leader, now) and not welcome.no_queries
+        can_follow = self._may_follow(self._leader, now) and not welcome.no_queries and home != connection.address
         was_leaving, connection.is_leaving = connection.is_leaving, can_follow
         if can_follow and not was_leaving:
             # This server still has some time for its answers.
@@ -594,6 +700,11 @@ class ClientProtocol:
             queues = queues[::-1]
         for queue in queues:
             while queue and connection.has_room(len((call := queue[0]).body)):
+                if call.members and _must_unpack(call, welcome):
+                    queue.extendleft(reversed(self._unpack(queue.popleft())))
+                    continue
+                if len(queue) > 1 and connection.costs is not None and queue is self._commands:
+                    call = self._pack_first(connection, connection.costs, welcome)
                 if not self._prepare(call, welcome):
                     break
                 queue.popleft()
@@ -612,6 +723,38 @@ class ClientProtocol:
             size = sum([len(request.body) for request in together])
             frames.append(encode_all(together, size, min(MAX_JOINED_BYTES, welcome.max_command_bytes)))
         return frames
+
+    def _pack_first(self, connection: _Connection, costs: _Costs, welcome: Welcome) -> _Call:
+        """Replace the first commands that wait by a pack, if at least two fit into one. Return the first command."""
+        queue, session = self._commands, self._session
+        if session is None or welcome.no_commands:
+            return queue[0]
+        max_bytes = min(packs.MAX_PACK_BYTES, welcome.max_command_bytes, MAX_PENDING_BYTES - connection.pending_bytes)
+        members = costs.first_of(islice(queue, max(0, min(packs.MAX_PACK_CALLS, session.room))), max_bytes)
+        if len(members) < 2:
+            return queue[0]
+        body = packs.encode_pack([call.body for call in members])
+        pack = _Call(next(self._ids), _COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
+        # In one step, which Ctrl-C can't interrupt. A member that didn't know its pack would be sent twice.
+        _each(map(setattr, members, repeat("pack"), repeat(pack)))
+        for _ in members:
+            queue.popleft()
+        queue.appendleft(pack)
+        return pack
+
+    def _unpack(self, pack: _Call) -> Sequence[_Call]:
+        """End a pack, and return its calls."""
+        members = pack.members
+        self._close_pack(pack)
+        for call in members:
+            call.pack = None
+        return members
+
+    def _close_pack(self, pack: _Call) -> None:
+        # Without its members, the pack is in no cycle that would wait for the garbage collector.
+        pack.is_over, pack.members = True, ()
+        if pack.session is not None:
+            pack.session.unanswered.pop(pack.sequence, None)
 
     def _prepare(self, call: _Call, welcome: Welcome) -> bool:
         """Return False if the call must wait. Ends the call if it can't be sent at all."""
@@ -634,7 +777,7 @@ class ClientProtocol:
 
     def _send_again(self, calls: Iterable[_Call]) -> None:
         """Put calls back into the queues."""
-        again = [call for call in calls if not call.is_over]
+        again = dict.fromkeys(call.pack or call for call in calls if not call.is_over)
         self._queries.extend(call for call in again if call.kind is not _COMMAND)
         commands = [*(call for call in again if call.kind is _COMMAND), *self._commands]
         # A new command may have to wait until one of the others has its result.
@@ -674,7 +817,8 @@ class ClientProtocol:
         self._calls[call.id] = call
 
     def _stop_waiting(self, call: _Call, why: str) -> None:
-        if self._connection is not None and call.id in self._connection.pending:
+        sent = call.pack or call
+        if sent.is_in_doubt or (self._connection is not None and sent.id in self._connection.pending):
             call.is_in_doubt = True
         self._fail(call, Unavailable(why))
 
@@ -684,7 +828,11 @@ class ClientProtocol:
         self._end(call, OutcomeUnknown(0, str(error)) if is_unknown else error)
 
     def _end(self, call: _Call, outcome: bytes | Exception) -> None:
-        if not call.is_over:
+        if call.members:
+            for member in self._unpack(call):
+                # Each caller raises its own, or the tracebacks would add up.
+                self._end(member, copy.copy(outcome))
+        elif not call.is_over:
             self._forget(call)
             self._outcomes.append((call.id, outcome))
 
@@ -693,13 +841,28 @@ class ClientProtocol:
         call.is_over = True
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
+        elif call.pack is not None:
+            call.pack.wanted -= 1
+            if not call.pack.wanted:
+                self._close_pack(call.pack)
         if self._connection is not None and call.id in self._connection.watches:
             self._connection.forgotten.append(call.id)
 
 
+def _must_unpack(pack: _Call, welcome: Welcome) -> bool:
+    """
+    Whether the calls of a pack must be sent without it.
+
+    A pack that may be in the log is repeated byte for byte, also with the calls that nobody waits for. Their callers
+    know that the outcome is unknown. In any other pack, such a caller was told that nothing was done.
+    """
+    is_unfit = pack.wanted < len(pack.members) or len(pack.body) > welcome.max_command_bytes
+    return is_unfit and not pack.is_in_doubt
+
+
 def _request(call: _Call, lowest: int) -> Request:
     if call.session is not None:
-        return Command(call.id, call.session.id, call.sequence, lowest, call.body)
+        return (Pack if call.members else Command)(call.id, call.session.id, call.sequence, lowest, call.body)
     if call.kind is _OPEN:
         return Open(call.id)
     if call.kind is _WATCH:

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.task import LoopingCall
 from twisted.internet.threads import deferToThreadPool
 
-from txraft.core.levels import CURRENT
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import FatalError, NotLeader, Refusal
 from txraft.frontend.connection import VANISHED_S, Connection, ConnectionFactory, ConnectionLimits
 from txraft.frontend.logins import Logins
@@ -216,6 +216,12 @@ class Host(MultiService):
         """Return whether all members know the formats of this server's release of txraft."""
         upgrades = self._node.upgrades
         return upgrades.all_know(CURRENT) or (self._node.raft is not None and not upgrades.behind(CURRENT))
+
+    @property
+    def takes_packs(self) -> bool:
+        """Whether the calls of a typed machine may travel in packs. All members have txraft 0.4 then, for good."""
+        # Not `all_know`: the state already keeps release 0.3 out, so no leader has to check a forwarded pack.
+        return self._node.upgrades.active_level >= Level.V0_4
 
     def memory_bytes(self) -> tuple[int, int]:
         """Return how much memory this process uses now, and how much it has used at most."""

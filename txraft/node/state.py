@@ -33,7 +33,7 @@ from txraft.node.requests.pending import Proposals
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Point
 from txraft.sessions.idempotency import KeyedCommand
-from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionTable, decode_entry
+from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
 
 MAX_CHUNK = 4096
@@ -137,7 +137,8 @@ class State:
 
         The result for a client of a session may be a `Failure`.
 
-        :param is_late: with it, an `ISlicedMachine` may apply only the first commands. Then there are fewer results.
+        :param is_late: with it, an `ISlicedMachine` may apply only the first commands, and a run may end after a pack.
+            Then there are fewer results.
         :raises MachineError: the machine raised, or broke its contract, at the entries in the message.
         :raises WrongVersion: see `IVersionedMachine`.
         :raises FatalError: an entry of a session can't be decoded. A later version may have written it.
@@ -150,7 +151,9 @@ class State:
         if run.kind is EntryKind.SESSION:
             self._comparisons.is_stale = True
             self._note_change(run)
-            return self._apply_session_entries(run)
+            results = self._apply_session_entries(run, is_late)
+            self.changed_index = run.first_index + len(results) - 1
+            return results
         return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
 
     def _apply_command_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
@@ -214,13 +217,11 @@ class State:
             raise MachineError(f"the state machine did not give one result for each command at {where}")
         return results
 
-    def _apply_session_entries(self, run: EntryRun) -> Sequence[object]:
+    def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
         """Give the machine the new commands, as many in one call as follow each other in the log."""
         table = self.sessions
-        if len(run.commands) > 1 and not table.has_room(len(run.commands)):
-            entries = [run.having(index, [data]) for index, data in enumerate(run.commands, run.first_index)]
-            return [result for entry in entries for result in self._apply_session_entries(entry)]
-        new = table.admit_all(run.commands)
+        has_room = len(run.commands) == 1 or table.has_room(len(run.commands))
+        new = table.admit_all(run.commands) if has_room else None
         if new is not None:
             return table.answer_all(new, self._apply_commands(run.first_index, new.commands, run.time_ms))
         results: list[object] = []
@@ -230,24 +231,38 @@ class State:
                 entry = decode_entry(data)
             except ValueError as error:
                 raise FatalError(f"entry {index} cannot be carried out: {error}") from None
-            if isinstance(entry, SessionCommand):
+            outcome = PENDING
+            if has_room and type(entry) is SessionCommand:
                 outcome = table.admit(entry)
                 if outcome is CARRY_OUT:
                     admitted.append(entry)
                     continue
             # This entry is a gap. The commands of one call have no gap between them.
             self._apply_admitted(run, admitted, results)
-            if isinstance(entry, Opening):
-                outcome = table.open(index, entry)
-            elif isinstance(entry, UserChange):
-                outcome = table.change_user(entry)
-            elif isinstance(entry, KeyedCommand):
-                outcome = table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
-            elif outcome is PENDING:
-                outcome = table.admit(entry)
-            results.append(outcome)
+            results.append(self._apply_alone(entry, index, run) if outcome is PENDING else outcome)
+            if type(entry) is SessionPack:
+                # The size of a run was chosen by the speed of earlier entries, and a pack is as slow as many.
+                if is_late is not None and is_late():
+                    return results
+                has_room = table.has_room(run.last_index - index)
         self._apply_admitted(run, admitted, results)
         return results
+
+    def _apply_alone(
+        self, entry: Opening | SessionCommand | KeyedCommand | UserChange, index: int, run: EntryRun
+    ) -> object:
+        """Apply an entry of the kind SESSION, and return its result. All earlier entries have theirs."""
+        table = self.sessions
+        if isinstance(entry, Opening):
+            return table.open(index, entry)
+        if isinstance(entry, UserChange):
+            return table.change_user(entry)
+        if isinstance(entry, KeyedCommand):
+            return table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
+        outcome = table.admit(entry)
+        if outcome is CARRY_OUT:
+            return table.answer(entry, self._apply_one(index, run.time_ms, entry.command))
+        return outcome
 
     def _apply_one(self, index: int, time_ms: int, command: bytes) -> object:
         return self._apply_commands(index, [command], time_ms)[0]

@@ -72,6 +72,11 @@ def encode_short_answers(results: Sequence[object]) -> list[bytes]:
     return [pack(b"b", len(result)) + result for result in known]
 
 
+def encode_long_answer(result: bytes) -> bytes:
+    """Return an encoded result without a limit. This is for a pack, whose outcomes each have their own."""
+    return _BYTES.pack(b"b", len(result)) + result
+
+
 def encode_refusal(why: NotKeepable) -> bytes:
     """Return what to keep instead of a result that can't be kept."""
     return b"!" + str(why).encode()

@@ -13,6 +13,7 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "O"  the same, from release 0.3 on. This session notices two different commands with one sequence
     "c"  a command: 8 bytes index and 4 nonce of its session, 8 sequence, 8 lowest sequence whose answer is still
          wanted; then the command
+    "p"  the same, from `Level.V0_4` on, for a pack of calls. Each of its outcomes may be as long as an answer
     "u"  changes a user, see `txraft.sessions.users`
     "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
 
@@ -33,6 +34,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
+from typing import ClassVar, cast
 from zlib import crc32
 
 import attrs
@@ -50,6 +52,7 @@ from txraft.sessions.results import (
     NotKeepable,
     decode_answer,
     encode_answer,
+    encode_long_answer,
     encode_refusal,
     encode_short_answers,
 )
@@ -78,7 +81,7 @@ _OF_SESSION = struct.calcsize(">cQI")  # So many bytes at the beginning are the 
 _SESSION = struct.Struct(">QIQI")
 _ANSWER = struct.Struct(">QI")
 _CHECKSUM = struct.Struct(">I")
-_OPEN, _OPEN_CHECKED, _IN_SESSION, _ANSWERED = b"o", b"O", b"c", b"a"
+_OPEN, _OPEN_CHECKED, _IN_SESSION, _PACK, _ANSWERED = b"o", b"O", b"c", b"p", b"a"
 _ID = re.compile(r"([1-9]\d{0,18})-([0-9a-f]{8})", re.ASCII)
 _PENDING = b""
 CARRY_OUT = object()
@@ -136,6 +139,7 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
     sequence: int
     lowest: int
     command: bytes
+    letter: ClassVar[bytes] = _IN_SESSION
 
     @classmethod
     def of(cls, session_id: str, sequence: int, lowest: int, command: bytes) -> SessionCommand:
@@ -157,7 +161,13 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
 
     def encode(self) -> bytes:
         index, nonce = self.session
-        return _COMMAND.pack(_IN_SESSION, index, nonce, self.sequence, self.lowest) + self.command
+        return _COMMAND.pack(self.letter, index, nonce, self.sequence, self.lowest) + self.command
+
+
+class SessionPack(SessionCommand, frozen=True, gc=False):
+    """An entry whose command has several calls. The state machine limits the outcome of each, and the table doesn't."""
+
+    letter: ClassVar[bytes] = _PACK
 
 
 def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserChange:
@@ -166,6 +176,8 @@ def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserC
         kind, index, nonce, sequence, lowest = _COMMAND.unpack_from(data)
         if kind == _IN_SESSION:
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
+        if kind == _PACK:
+            return SessionPack((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
     if data[:1] == KEYED:
         return KeyedCommand.decode(data)
     if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
@@ -244,7 +256,7 @@ class SessionTable:
 
     def has_room(self, count: int) -> bool:
         """
-        Whether there is room for the answers to `count` commands, however long they are.
+        Whether there is room for the answers to `count` commands, however long they are. A pack may need more.
 
         If not, apply one entry at a time. Otherwise, it would depend on a server's batches which answers are kept.
         """
@@ -301,7 +313,8 @@ class SessionTable:
         a `Failure`.
         """
         try:
-            encoded = encode_answer(result)
+            is_long = type(entry) is SessionPack and type(result) is bytes
+            encoded = encode_long_answer(cast(bytes, result)) if is_long else encode_answer(result)
         except NotKeepable as error:
             encoded, result = encode_refusal(error), Failure(_not_kept(error))
         answers = self._sessions[entry.session].answers

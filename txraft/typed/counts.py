@@ -21,6 +21,8 @@ TIMED_PER_SECOND = 1000
 """So many calls of a method are timed in each second. Further calls are sampled."""
 SAMPLE_EVERY = 61
 """A prime, so that a workload with a period doesn't always show its same call."""
+RECENT_WEIGHT = 1 / 8
+"""How much the last timed call counts in `Count.recent_s`."""
 MAX_LOGGED_TEXT = 200
 
 _RAISE = dis.opmap["RAISE_VARARGS"]
@@ -37,15 +39,18 @@ class Count:
     :ivar kind: `command` or `query`.
     :ivar errors: the calls that raised an exception, on purpose or not.
     :ivar seconds: the time of all calls. A sampled call stands for those since the last one that was timed.
+    :ivar recent_s: a moving average of the time of one call.
     """
 
-    __slots__ = ("_in_window", "_stride", "_up_to_timed", "_window_s", "errors", "kind", "left", "name", "seconds")
+    __slots__ = (
+        "_in_window", "_stride", "_up_to_timed", "_window_s", "errors", "kind", "left", "name", "recent_s", "seconds"
+    )  # fmt: skip
 
     def __init__(self, name: str, kind: str) -> None:
         self.name, self.kind = name, kind
         self.left = self._stride = 1
         self.errors = self._up_to_timed = self._in_window = 0
-        self.seconds = self._window_s = 0.0
+        self.seconds = self.recent_s = self._window_s = 0.0
 
     @property
     def calls(self) -> int:
@@ -53,7 +58,9 @@ class Count:
 
     def timed(self, began_s: float) -> None:
         """Note the end of a call that began at this `perf_counter`."""
-        self.seconds += (perf_counter() - began_s) * self._stride
+        seconds = perf_counter() - began_s
+        self.seconds += seconds * self._stride
+        self.recent_s += (seconds - self.recent_s) * (RECENT_WEIGHT if self._up_to_timed else 1)
         self._up_to_timed += self._stride
         if began_s - self._window_s >= 1:
             self._window_s, self._in_window = began_s, 0

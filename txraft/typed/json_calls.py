@@ -15,6 +15,7 @@ from txraft.typed.json_types import Mismatch, from_json, from_text
 from txraft.typed.json_values import dumps, printable, readable
 from txraft.typed.machine import EPOCH
 from txraft.typed.narrowing import narrow
+from txraft.typed.packs import calls_in
 from txraft.typed.parts import LEADER
 from txraft.typed.versions import FROM_LEADER
 
@@ -170,6 +171,22 @@ def show_call(call: bytes, limit: int = 200) -> str | None:
 
     :param limit: longer arguments are cut off after so many characters.
     """
+    if calls := calls_in(call):
+        # Only the first one, since a page of the log may have a thousand packs.
+        return f"{_show_packed(calls[0], limit)} and {len(calls) - 1} more in a pack"
+    return _show_one(call, limit)
+
+
+def show_pack(command: bytes, limit: int = 200) -> list[str]:
+    """Return each call of a pack like `show_call`, or nothing if these bytes aren't a pack."""
+    return [_show_packed(call, limit) for call in calls_in(command)]
+
+
+def _show_packed(call: bytes, limit: int) -> str:
+    return _show_one(call, limit) or repr(call[:limit])
+
+
+def _show_one(call: bytes, limit: int) -> str | None:
     call = call.removeprefix(FROM_LEADER)
     try:
         if len(call) > MAX_SHOWN_BYTES:

@@ -34,6 +34,8 @@ OF_ENTRY = ("now", "elapsed", "random")
 """The attributes that depend on the entry. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+IN_PACK = "txraft call"
+"""While a pack is applied, where `vars` of the machine has the number of the running call, from 0."""
 TAKES_PARTS = "txraft takes parts"
 """During a migration, where `vars` of the new machine has the function that lets `self.outbox = old.mails` work."""
 NEW_STORE = "_txraft_new_store"
@@ -150,7 +152,9 @@ class Machine:
     @_of_entry
     def random(self) -> Random:
         """Random numbers that are the same on every server. Each command gets new ones. In a test, you can set it."""
-        return Random("{} {}".format(*self._position))
+        seed = "{} {}".format(*self._position)
+        number = self.__dict__.get(IN_PACK)
+        return Random(seed if number is None else f"{seed} {number}")
 
     def wake_at(self) -> Due | tuple[Due, ...]:
         """

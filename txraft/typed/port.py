@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 import msgspec
@@ -30,7 +31,8 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
-from txraft.sessions.table import SessionCommand
+from txraft.sessions.table import SessionCommand, SessionPack
+from txraft.typed.packs import MAX_PACK_CALLS, calls_in
 from txraft.typed.versions import UPGRADE
 from txraft.typed.wire import (
     JOINABLE,
@@ -42,10 +44,12 @@ from txraft.typed.wire import (
     MAX_WATCHES,
     VERSION,
     Command,
+    Costs,
     Forget,
     Hello,
     Open,
     Opened,
+    Pack,
     Query,
     Reader,
     Reason,
@@ -70,6 +74,9 @@ GROUP_BYTES = 64 << 10
 GROUP_REQUESTS = 1024
 ENTRY_BYTES = 40
 """Requests that arrive together are handled together, up to this size and number. An entry of the log adds to each."""
+
+COSTS_S = 0.1
+"""A client that sends several commands at a time gets `Costs` at most so often."""
 
 _REASONS: tuple[tuple[type[Exception], Reason], ...] = (
     (NotLeader, Reason.NOT_LEADER),
@@ -99,9 +106,11 @@ class ClientConnection(Connection):
 
     def __init__(self, factory: ConnectionFactory, address: str, machine: object) -> None:
         super().__init__(factory, address)
-        self._machine = machine
+        self._machine: Any = machine
         self._reader: Reader[Request] = Reader(Request, self.limits.request_bytes)
         self._client_joins = False
+        self._has_packs = hasattr(machine, "call_costs")
+        self._costs_at = inf  # When the client may get `Costs` next.
         self._watches: dict[int, Deferred[object]] = {}
         # What the client has said before this server knew the users.
         self._early: Hello | None = None
@@ -124,7 +133,9 @@ class ClientConnection(Connection):
             return
         try:
             requests, user = self._reader.feed(data), self.user
-            if len(requests) == 1 and isinstance(lone := requests[0], JOINABLE) and user is not None and user.may_write:
+            lone: Any = requests[0] if len(requests) == 1 else None
+            # A pack takes the other way, where `Costs` follow it.
+            if type(lone) in JOINABLE and user is not None and user.may_write:
                 self._ask_alone(lone)
             else:
                 self._take_all(requests)
@@ -136,7 +147,10 @@ class ClientConnection(Connection):
         commands: list[Command | Query] = []
         queries: list[Command | Query] = []
         for request in requests:
-            if isinstance(request, Command):
+            if type(request) is Pack and not self._takes_packs():
+                # Another server has allowed it. This one has yet to apply the entry that tells it so.
+                self._send(Refused(request.id, Reason.NOT_LEADER, "this server takes no packs of calls yet"))
+            elif isinstance(request, Command):
                 commands.append(request)
             elif isinstance(request, Query):
                 queries.append(request)
@@ -147,10 +161,14 @@ class ClientConnection(Connection):
             for group in self._groups(self._allowed(together) if is_limited else together):
                 self._ask(group)
 
+    def _takes_packs(self) -> bool:
+        return self._has_packs and self.host.takes_packs
+
     def _take(self, request: Request) -> None:
         if isinstance(request, Hello):
             self.allow_silence()
             self._client_joins = request.joins
+            self._costs_at = -inf if request.packs else inf
             self._greet(request)
             return
         if refusal := self._refusal_for(request):
@@ -228,7 +246,7 @@ class ClientConnection(Connection):
         if isinstance(group[0], Query):
             outcome = self.host.read_many([query.body for query in group])
         else:
-            outcome = self.host.propose_in_sessions(_entries(group))
+            outcome = self.host.propose_in_sessions(_entries(group)).addCallback(self._tell_costs)
         self.pending += len(group)
         self.pending_bytes += size
         outcome.addBoth(self._answer_all, [request.id for request in group], size).addErrback(self.abort)
@@ -283,6 +301,16 @@ class ClientConnection(Connection):
         return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, status.cluster_id)
 
     # -- replies
+
+    def _tell_costs(self, outcomes: object) -> object:
+        """Send `Costs` if they are due. They precede these outcomes, so they count for the calls that follow them."""
+        now = self.host.reactor.seconds()
+        # The second case is a clock that was set back.
+        is_due = now >= self._costs_at or now + 2 * COSTS_S < self._costs_at < inf
+        if is_due and self.is_connected and self._takes_packs():
+            self._costs_at = now + COSTS_S
+            self.send(encode(Costs(self._machine.call_costs())))
+        return outcomes
 
     def _answer_all(self, outcomes: Any, request_ids: list[int], size: int) -> None:
         self.pending_bytes -= size
@@ -363,9 +391,17 @@ class _Lone(msgspec.Struct):
 
 def _entries(commands: Sequence[Command]) -> list[SessionCommand]:
     """:raises ProtocolError: one of the commands must not get into the log."""
-    if UPGRADE in [command.body[:1] for command in commands]:
-        raise ProtocolError("a client must not upgrade the state machine")
-    try:
-        return [SessionCommand.of(each.session, each.sequence, each.lowest, each.body) for each in commands]
-    except ValueError as error:
-        raise ProtocolError(str(error)) from None
+    entries = []
+    for each in commands:
+        kind = SessionCommand
+        if type(each) is Pack:
+            kind = SessionPack
+            if not calls_in(each.body):
+                raise ProtocolError(f"a pack must be an array of 1 to {MAX_PACK_CALLS} calls")
+        elif each.body[:1] == UPGRADE:
+            raise ProtocolError("a client must not upgrade the state machine")
+        try:
+            entries.append(kind.of(each.session, each.sequence, each.lowest, each.body))
+        except ValueError as error:
+            raise ProtocolError(str(error)) from None
+    return entries

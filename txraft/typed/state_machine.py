@@ -51,9 +51,10 @@ from txraft.typed.floor import FLOOR, Floor, has_counters
 from txraft.typed.generics import class_of
 from txraft.typed.hooks import REPLICAS
 from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
-from txraft.typed.machine import OF_ENTRY, Machine, has_store, lost_timers, make
+from txraft.typed.machine import IN_PACK, OF_ENTRY, Machine, has_store, lost_timers, make
 from txraft.typed.migration import lineage_of
 from txraft.typed.narrowing import METHODS
+from txraft.typed.packs import PACK, calls_in, encode_outcomes
 from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
 from txraft.typed.revisions import REVISION, among_parts
 from txraft.typed.stores import (
@@ -194,7 +195,7 @@ class TypedStateMachine:
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[bytes]:
         """
-        See `IStateMachine`.
+        See `IStateMachine`. A command is a call, or a pack of calls (`txraft.typed.packs`).
 
         :raises WrongVersion: an entry puts a version in force that this server's class can't replace.
         """
@@ -219,11 +220,31 @@ class TypedStateMachine:
             self.switching.apply(entry, self.position)
             return b""
         self.switching.void()
-        if entry.startswith(UPGRADE):
+        is_pack = entry.startswith(PACK)
+        if entry.startswith(UPGRADE) and not is_pack:
             return self._apply_own(entry)
         if self.in_force is None:
             raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
-        return self._run(entry, True)
+        return self._apply_pack(entry) if is_pack else self._run(entry, True)
+
+    def _apply_pack(self, pack: bytes) -> bytes:
+        outcomes = []
+        attributes, run = vars(self.machine), self._run
+        try:
+            for attributes[IN_PACK], call in enumerate(calls_in(pack)):
+                outcomes.append(run(call, True))
+        except BaseException as error:
+            error.add_note(f"in call {len(outcomes) + 1} of the entry's pack")
+            raise
+        finally:
+            # A query gets the same random numbers as on a server that has restored a snapshot of this entry.
+            attributes.pop(IN_PACK, None)
+        return encode_outcomes(outcomes)
+
+    def call_costs(self) -> dict[str, int]:
+        """Return how many microseconds a call has lately taken, for each command that has run on this server."""
+        commands = (each for each in self.counts.values() if each.kind == "command" and each.calls)
+        return {each.name: int(each.recent_s * 1e6) + 1 for each in commands}
 
     def query(self, request: bytes) -> bytes:
         return self._run(request, False)

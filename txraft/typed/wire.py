@@ -49,13 +49,14 @@ class Hello(_Message, tag=0):
     """
     The client speaks this version of the protocol. `joins`: it also understands `Replies`.
 
-    `user` is empty if the client doesn't log in.
+    `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`.
     """
 
     version: int
     joins: bool = False
     user: str = ""
     password: str = ""
+    packs: bool = False
 
 
 class Open(_Message, tag=1):
@@ -72,6 +73,10 @@ class Command(_Message, tag=2):
     sequence: int
     lowest: int
     body: bytes
+
+
+class Pack(Command, tag=7):
+    """A command whose body has several calls, see `txraft.typed.packs`. A client begins one only after `Costs`."""
 
 
 class Query(_Message, tag=3):
@@ -102,10 +107,10 @@ class Forget(_Message, tag=5):
 class Requests(_Message, tag=6):
     """Several requests in one frame. This costs both sides much less than a frame for each."""
 
-    messages: list[Command | Query]
+    messages: list[Command | Pack | Query]
 
 
-Request = Hello | Open | Command | Query | Watch | Forget
+Request = Hello | Open | Command | Pack | Query | Watch | Forget
 
 JOINABLE = (Command, Query)
 """The requests that may travel in `Requests`."""
@@ -190,7 +195,17 @@ class Replies(_Message, tag=5):
     messages: list[Result | Refused]
 
 
-Reply = Welcome | Opened | Result | Refused | Unchanged
+class Costs(_Message, tag=6):
+    """
+    The cluster takes packs. A server says so, again and again, to a client that sends several commands at a time.
+
+    `call_us` has the microseconds that a call has lately taken, by the name of each command that has run on the server.
+    """
+
+    call_us: dict[str, int]
+
+
+Reply = Welcome | Opened | Result | Refused | Unchanged | Costs
 
 T = TypeVar("T")
 _encoder = msgspec.msgpack.Encoder()
