@@ -23,7 +23,7 @@ RAFTCTL = """\
 
 `raftctl` is the command line for a cluster. This page has each command with its options, as `raftctl COMMAND --help`
 prints them. The exit status is 0 for success, 1 for a failure and 2 for a wrong command line, unless a command says
-otherwise. [Operate a cluster](operate.md) shows the commands at work.
+otherwise. [Run a cluster in production](operate.md) shows the first ones that you need.
 """
 
 CONNECTION = """\

@@ -82,3 +82,8 @@ def test_the_reference_has_each_command_and_each_key(generated):
     assert "| `--read-only` |" in generated["raftctl.md"].partition("### raftctl user add\n")[2]
     keys = re.findall(r"(?m)^#?(\w+)=", (ROOT / "raft.conf").read_text())
     assert re.findall(r"(?m)^### `(.*)`$", generated["keys.md"]) == keys
+
+
+def test_the_readme_lists_each_page_for_users():
+    listed = re.findall(r"\(docs/([\w-]+\.md)\)", PAGES["README.md"].partition("## Documentation")[2])
+    assert set(PAGES) - set(listed) == {"README.md", "pitfalls.md"}
