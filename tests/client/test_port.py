@@ -142,7 +142,7 @@ class Client:
 
 
 def test_hello_tells_where_the_servers_and_the_leader_are() -> None:
-    welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1")
+    welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1", answers_stale=True)
     assert Client().send(Hello(VERSION)) == [welcome]
 
 

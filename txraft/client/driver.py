@@ -7,9 +7,11 @@ import os
 import random
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from itertools import count
 from typing import Any, Protocol, cast
 
 from txraft.client.protocol import ClientProtocol, Narrow
+from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.typed.calls import decode_outcome, encode_call, signature_of
 from txraft.typed.machine import name_parts
 from txraft.typed.narrowing import narrow
@@ -33,6 +35,15 @@ class Timer(Protocol):
         """Don't call it. It hasn't been called yet."""
 
 
+class OwnReads(Protocol):
+    """The stale queries of an embedded server. `txraft.server.own_reads` describes the members."""
+
+    @property
+    def must_yield(self) -> bool: ...
+
+    def outcome(self, request: bytes, max_age_ms: int) -> bytes | None: ...
+
+
 class Methods(dict[Any, Callable[..., Any]]):
     """For each command or query that a user may pass, the function with its path and types in this machine."""
 
@@ -49,6 +60,8 @@ class Methods(dict[Any, Callable[..., Any]]):
                 f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
                 "Bank.deposit"
             )
+        if bound_ms := max_age_ms(method):
+            found = with_bound(found, bound_ms)
         self[method] = found
         return found
 
@@ -108,6 +121,7 @@ class Driver:
     :param rng: spreads the clients over servers and time. Simulated clients pass one with a seed.
     :ivar pid: the process that may use this client. None: the first one that connects.
     :ivar methods: `result_of` needs the function that this has for a method.
+    :ivar own_reads: set by a server in this process. It may answer a stale query before `call` returns.
     """
 
     def __init__(
@@ -127,12 +141,15 @@ class Driver:
         self.link: Link | None = None
         self.pid: int | None = os.getpid()
         self.methods = Methods(machine)
+        self.login = login
+        self.own_reads: OwnReads | None = None
         self._call_later = call_later
         self.call_soon = call_soon
         self.connect = connect
         self._waiting: dict[int, OnOutcome] = {}
         self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
+        self._own_ids = count(-1, -1)
         self._new_calls = 0
         # Whether the program has lately made one call at a time.
         self._is_sequential = False
@@ -162,8 +179,11 @@ class Driver:
             # Both would use one event loop, one connection and one session.
             raise RuntimeError(FORKED)
         method = self.methods[method]
-        now = self.seconds()
-        call_id = begin(self.protocol, method, encode_call(method, args, kwargs), seen, now)
+        request, own = encode_call(method, args, kwargs), self.own_reads
+        bound_ms = 0 if own is None or seen is not None else max_age_ms(method)
+        if bound_ms and own is not None and (outcome := own.outcome(request, bound_ms)):
+            return self._answer(on_outcome, outcome, own.must_yield)
+        call_id = begin(self.protocol, method, request, seen, self.seconds())
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
@@ -179,6 +199,17 @@ class Driver:
         if self._new_calls == GROUP_CALLS:
             # Callers get outcomes only after this turn. They may make further calls then.
             self._act()
+        return call_id
+
+    def _answer(self, on_outcome: OnOutcome, outcome: bytes, is_later: bool) -> int:
+        """End a call that needs no connection, now or after this turn. Return an id that the protocol never uses."""
+        call_id = next(self._own_ids)
+        if is_later:
+            self._waiting[call_id] = on_outcome
+            self._outcomes.append((call_id, outcome))
+            self._run_soon()
+        else:
+            on_outcome(outcome)
         return call_id
 
     def send_encoded(self, start: Start, on_outcome: OnOutcome, timeout_s: float) -> int:
@@ -285,7 +316,12 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     """
     is_command, narrowing = _about(method)
     if seen is None:
-        return protocol.command(request, now, narrowing) if is_command else protocol.query(request, now, narrowing)
+        if is_command:
+            return protocol.command(request, now, narrowing)
+        if bound_ms := max_age_ms(method):
+            return protocol.stale_query(request, bound_ms, now, narrowing)
+        return protocol.query(request, now, narrowing)
+    require_not_stale(method)
     if is_command:
         raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
     return protocol.watch(request, seen, now, narrowing)

@@ -63,6 +63,7 @@ from txraft.typed.wire import (
     Reply,
     Request,
     Result,
+    StaleQuery,
     Unchanged,
     Watch,
     Welcome,
@@ -162,6 +163,7 @@ class _Call(msgspec.Struct, eq=False):
     A pack is a command that only the session and the connection know. Its members have the callers and the deadlines.
 
     :ivar seen: for a watch, the digest of the outcome that the caller knows.
+    :ivar max_age_ms: for a stale query, its bound; else 0.
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar is_in_doubt: whether an attempt may have been carried out, although it has no answer.
@@ -183,6 +185,7 @@ class _Call(msgspec.Struct, eq=False):
     refusals: int = 0
     is_in_doubt: bool = False
     is_over: bool = False
+    max_age_ms: int = 0
     is_alone: bool = False
     pack: _Call | None = None
     members: Sequence[_Call] = ()
@@ -329,6 +332,7 @@ class ClientProtocol:
         self._retry_at = inf
         self._session: _Session | None = None
         self._is_opening = False
+        self._needs_leader = False  # Until a call that isn't a stale query.
         self._connection: _Connection | None = None
         self._must_disconnect = False
         self._connect_at = -inf
@@ -355,6 +359,19 @@ class ClientProtocol:
         """Begin a linearizable read. Return the call's id."""
         return self._begin(_QUERY, request, now, narrow)
 
+    def stale_query(self, request: bytes, max_age_ms: int, now: float, narrow: Narrow | None = None) -> int:
+        """
+        Begin a read that the connected server answers from its own state. Return the call's id.
+
+        A client that makes only such calls doesn't go to the leader. It stays with a server until that one refuses.
+        """
+        needs_leader = self._needs_leader
+        call_id = self._begin(_QUERY, request, now, narrow)
+        self._needs_leader = needs_leader
+        if call_id in self._calls:
+            self._calls[call_id].max_age_ms = max_age_ms
+        return call_id
+
     def watch(self, request: bytes, seen: bytes, now: float, narrow: Narrow | None = None) -> int:
         """
         Begin a linearizable read that ends when its outcome isn't the one that the caller has seen.
@@ -371,6 +388,7 @@ class ClientProtocol:
     def _begin(self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"") -> int:
         call = _Call(next(self._ids), kind, body, now + self._timeout_s, seen, narrow)
         self._calls[call.id] = call
+        self._needs_leader = True
         if self._why_closed:
             self._stop_waiting(call, self._why_closed)
         else:
@@ -630,6 +648,7 @@ class ClientProtocol:
             self._leader = home
         # If the leader can't be reached from here, this server may still forward requests to it.
         can_follow = self._may_follow(self._leader, now) and not welcome.no_queries and home != connection.address
+        can_follow &= self._needs_leader
         was_leaving, connection.is_leaving = connection.is_leaving, can_follow
         if can_follow and not was_leaving:
             # This server still has some time for its answers.
@@ -711,7 +730,7 @@ class ClientProtocol:
                 if call.is_over:
                     continue
                 connection.add(call)
-                request = _request(call, lowest)
+                request = _request(call, lowest, welcome)
                 if welcome.joins and isinstance(request, JOINABLE):
                     together.append(request)
                 else:
@@ -860,13 +879,16 @@ def _must_unpack(pack: _Call, welcome: Welcome) -> bool:
     return is_unfit and not pack.is_in_doubt
 
 
-def _request(call: _Call, lowest: int) -> Request:
+def _request(call: _Call, lowest: int, welcome: Welcome) -> Request:
     if call.session is not None:
         return (Pack if call.members else Command)(call.id, call.session.id, call.sequence, lowest, call.body)
     if call.kind is _OPEN:
         return Open(call.id)
     if call.kind is _WATCH:
         return Watch(call.id, call.body, call.seen)
+    # A server of release 0.3 gets an ordinary query, whose result is young enough for any bound.
+    if call.max_age_ms and welcome.answers_stale:
+        return StaleQuery(call.id, call.body, call.max_age_ms)
     return Query(call.id, call.body)
 
 

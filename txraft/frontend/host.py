@@ -169,6 +169,10 @@ class Host(MultiService):
         """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""
         return self._node.keyed.has_key(user, key)
 
+    def submit_stale_read(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
+        """Give `waiter` the answer from this server's own state, or the refusal. See `txraft.node.requests.stale`."""
+        self._node.stale_reads.submit(request, max_age_ms, waiter)
+
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all requests, such as on standby during a deployment, or None."""
         return self._node.why_not_serving()

@@ -19,6 +19,7 @@ from txraft.client.driver import Driver, Link, Timer
 from txraft.frontend import ConnectionFactory
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
+from txraft.server.own_reads import OwnReads
 
 _log = Logger()
 
@@ -48,6 +49,7 @@ class OwnPort:
                 over_tcp(link, host, port)
 
         driver.connect = connect
+        driver.own_reads = OwnReads(self._node, driver.login)
 
     def _address_if_ready(self) -> str:
         """Return this server's address if it serves, knows a leader and has caught up. Else return an empty string."""

@@ -57,6 +57,7 @@ from txraft.typed.wire import (
     Reply,
     Request,
     Result,
+    StaleQuery,
     Unchanged,
     Watch,
     Welcome,
@@ -175,6 +176,11 @@ class ClientConnection(Connection):
             self._send(refusal)
             return
         match request:
+            case StaleQuery():
+                size = len(request.body)
+                self.pending += 1
+                self.pending_bytes += size
+                self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request.id, size))
             case Watch():
                 self._begin_watch(request)
             case Forget():
@@ -298,7 +304,7 @@ class ClientConnection(Connection):
             no_commands, no_queries = self.why_not_allowed(True), self.why_not_allowed(False)
         max_bytes = self.host.settings.max_command_bytes
         servers = tuple(clients.values())
-        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, status.cluster_id)
+        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, status.cluster_id, True)
 
     # -- replies
 

@@ -86,6 +86,18 @@ class Query(_Message, tag=3):
     body: bytes
 
 
+class StaleQuery(_Message, tag=8):
+    """
+    Answer a query from this server's own state, if that is at most so old. See `txraft.node.requests.stale`.
+
+    Only a server with `Welcome.answers_stale` understands it.
+    """
+
+    id: int
+    body: bytes
+    max_age_ms: int
+
+
 class Watch(_Message, tag=4):
     """
     Answer a linearizable read as soon as the answer isn't the one that the client has seen.
@@ -110,7 +122,7 @@ class Requests(_Message, tag=6):
     messages: list[Command | Pack | Query]
 
 
-Request = Hello | Open | Command | Pack | Query | Watch | Forget
+Request = Hello | Open | Command | Pack | Query | StaleQuery | Watch | Forget
 
 JOINABLE = (Command, Query)
 """The requests that may travel in `Requests`."""
@@ -124,7 +136,7 @@ class Welcome(_Message, tag=0):
     leader's, if another server leads and its address is known; else it is empty. Longer commands and queries than
     `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
     why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
-    cluster yet, and None if it runs a release before 0.3.
+    cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
     """
 
     version: int
@@ -135,6 +147,7 @@ class Welcome(_Message, tag=0):
     no_commands: str = ""
     no_queries: str = ""
     cluster_id: str | None = None
+    answers_stale: bool = False
 
 
 class Opened(_Message, tag=1):

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from txraft.client.stale_queries import require_not_stale
 from txraft.core.levels import Level
 from txraft.errors import AnswerNotKept, CommandTooLarge
 from txraft.node.settings import NodeSettings
@@ -51,11 +52,13 @@ class Replica:
         """
         Return the outcome of a call, with the limits of a real cluster. None: it is still the one that was `seen`.
 
-        :raises TypeError: a command can't be watched.
+        :raises TypeError: a command or a stale query can't be watched.
         """
         is_command = signature_of(method).is_command
         if is_command and seen is not None:
             raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
+        if seen is not None:
+            require_not_stale(method)
         if len(request) > self._max_bytes:
             return CommandTooLarge(len(request), "max_command_bytes", self._max_bytes)
         with self.lock:

@@ -1,0 +1,55 @@
+"""Answers the stale queries of a program from the server inside of it, without a connection."""
+
+from __future__ import annotations
+
+from txraft.frontend import ANYBODY, Logins, User
+from txraft.node import RaftNode
+from txraft.typed.wire import MAX_RESULT_BYTES
+
+
+class OwnReads:
+    """
+    The shortcut to one run of a server. Use it on the reactor's thread.
+
+    It only gives answers. In all other cases, the program's client makes the call: it reports a missing right, tries
+    the other servers, and repeats the call for an older class. That client may be connected to another server, so the
+    shortcut logs in by itself.
+
+    :param login: the program's user and password.
+    """
+
+    def __init__(self, node: RaftNode, login: tuple[str, str]) -> None:
+        self._node = node
+        self._name, self._password = login
+        # The entries of the table of users for which the password was right, and for which it was last checked.
+        self._user: User | None = None
+        self._checked: User | None = None
+
+    @property
+    def must_yield(self) -> bool:
+        """Whether the caller must wait for the next turn. Else a loop that polls a flag would block its own server."""
+        return self._node.stale_reads.is_tick_due
+
+    def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
+        """Return the outcome of a stale query, or None if this server doesn't simply answer it now."""
+        if not self._may_read(self._node.logins):
+            return None
+        outcome = self._node.stale_reads.answer(request, max_age_ms)
+        if isinstance(outcome, bytes) and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
+            return outcome
+        return None
+
+    def _may_read(self, logins: Logins) -> bool:
+        """Return whether the program may read now. After each change of its user, the password is checked again."""
+        if not logins.is_ready:
+            return False
+        if (anonymous := logins.present()) is ANYBODY or not self._name:
+            return anonymous is not None
+        user = self._node.sessions.users.get(self._name)
+        if user is not None and user is not self._checked:
+            self._checked = user
+            logins.login("this program", self._name, self._password.encode()).addCallback(self._logged_in)
+        return user is not None and user is self._user
+
+    def _logged_in(self, user: User | None) -> None:
+        self._user = user
