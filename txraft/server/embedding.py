@@ -17,7 +17,7 @@ from typing import Any, Self, TypeVar, cast
 import attrs
 from twisted.application.service import Service
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
-from twisted.internet.base import ReactorBase
+from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.threads import blockingCallFromThread, deferToThreadPool
@@ -538,6 +538,13 @@ async def _wait_until_done(future: asyncio.Future[Any]) -> None:
         raise cancellation
 
 
+def _call_logged(function: Callable[[], object]) -> None:
+    try:
+        function()
+    except Exception:
+        _log.failure("unexpected error in a call from another thread")
+
+
 class LoopReactor(AsyncioSelectorReactor):
     """
     A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
@@ -550,10 +557,28 @@ class LoopReactor(AsyncioSelectorReactor):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
         self.loop = loop
+        self._is_turn_due = False
         self.startRunning(installSignalHandlers=False)
 
     def installWaker(self) -> None:
         """Do nothing: asyncio wakes up by itself."""
+
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> DelayedCall:
+        """Call a function later. Each write has calls without a delay, so these leave asyncio's timer alone."""
+        if delay:
+            return cast(DelayedCall, super().callLater(delay, callable, *args, **kwargs))
+        if not self._is_turn_due:
+            self.loop.call_soon(self._take_turn)
+            self._is_turn_due = True
+        return ReactorBase.callLater(self, 0, callable, *args, **kwargs)
+
+    def _take_turn(self) -> None:
+        self._is_turn_due = False
+        self.runUntilCurrent()
+
+    def callFromThread(self, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""
+        self.loop.call_soon_threadsafe(_call_logged, partial(callable, *args, **kwargs))
 
     def crash(self) -> None:
         """Stop, but don't stop the loop."""
