@@ -49,6 +49,7 @@ class OwnPort:
                 over_tcp(link, host, port)
 
         driver.connect = connect
+        driver.protocol.home = self._address_if_ready
         driver.own_reads = OwnReads(self._node, driver.login)
 
     def _address_if_ready(self) -> str:
