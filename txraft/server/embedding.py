@@ -576,9 +576,9 @@ class LoopReactor(AsyncioSelectorReactor):
         self._is_turn_due = False
         self.runUntilCurrent()
 
-    def callFromThread(self, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""
-        self.loop.call_soon_threadsafe(_call_logged, partial(callable, *args, **kwargs))
+        self.loop.call_soon_threadsafe(_call_logged, partial(f, *args, **kwargs))
 
     def crash(self) -> None:
         """Stop, but don't stop the loop."""
