@@ -50,7 +50,8 @@ RULES = {
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
     "parts.database.operators": "errors parts.database storage.files storage.snapshot_file typed",
-    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.hooks",
+    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.encoding "
+    "typed.hooks typed.parts",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",

@@ -115,8 +115,8 @@ def new_in_revision_2() -> list[bytes | int]:
         call(Frozen.limit, 100),
         *(call(mails.put, Mail(to), queue="ahead") for to in "abcd"),
         *(call(mails.claim_next, worker, seconds(lease_s), "ahead") for worker, lease_s in (("x", 1), ("y", 9))),
-        call(mails.claim_next, "x", seconds(1), "ahead", (7, 6)),
-        call(mails.claim_next, "y", seconds(9), "ahead", (8, 7)),
+        call(mails.claim_next, "x", seconds(1), "ahead", ((7, 6),)),
+        call(mails.claim_next, "y", seconds(9), "ahead", ((8, 7),)),
         *(call(mails.put, Mail("z"), queue="later", key=str(each), delay=seconds(each)) for each in range(1, 21)),
         call(mails.cancel, key="20", queue="later"),
         call(mails.claim, "idle", queue="empty"),
@@ -125,6 +125,11 @@ def new_in_revision_2() -> list[bytes | int]:
         call(Frozen.sent, "done"),
         2,
         call(schedule.add, "daily", cron="@daily"),
+        *(call(mails.claim_next, worker, seconds(60), "watched", is_watching=True) for worker in ("u", "v")),
+        call(mails.put, Mail("started"), queue="watched"),
+        *(call(mails.put, Mail(to), queue="batch") for to in "abcd"),
+        *(call(mails.claim_next, worker, seconds(5), "batch", count=2) for worker in ("s", "t")),
+        call(mails.report, "t", keep=37),
         TypedStateMachine(Frozen).floor_entry("restored"),
     ]
 

@@ -367,10 +367,10 @@ def test_a_claim_says_how_many_attempts_its_job_has() -> None:
     jobs = Jobs()
     jobs.put("a", attempts=3)
     jobs.put("b", attempts=1)
-    assert jobs.claim_next("w", with_payload=False) == (True, 3, None)
-    assert jobs.claim_next("w") == (True, 3, Claimed(1, 1, "a", 1))
-    assert jobs.claim_next("w", done=(1, 1)) == (True, 1, Claimed(2, 2, "b", 1))
-    assert [jobs.claim_next("w", done=(2, 2)) for _ in range(2)] == [(True, 0, None), (False, 0, None)]
+    assert jobs.claim_next("w", with_payload=False)[:4] == ([], 1, 3, None)
+    assert jobs.claim_next("w")[:4] == ([], 1, 3, Claimed(1, 1, "a", 1))
+    assert jobs.claim_next("w", done=((1, 1),))[:4] == ([], 1, 1, Claimed(2, 2, "b", 1))
+    assert [jobs.claim_next("w", done=((2, 2),))[:4] for _ in range(2)] == [([], 0, 0, None), ([2], 0, 0, None)]
 
 
 # -- complete
@@ -522,10 +522,13 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     queue, worker = rng.choice(["", "", "q", "hook", "rare"]), rng.choice(["ann", "bob", "cleo", "dan"])
     job_id, token = rng.choice([*((each, run.token) for each, run in jobs._runs.items()), (0, 0)])
     any_id, key, delay = rng.choice([0, *jobs._jobs]), rng.choice([None, *"abcdefgh"]), seconds(rng.randrange(3) ** 5)
+    done = tuple((each, run.token) for each, run in jobs._runs.items() if rng.random() < 0.3)
+    is_new = jobs._txraft_revision >= 2 and rng.random() < 0.8
     steps = [
         *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 2))] * 7,
         *[lambda: jobs.claim(worker, seconds(2), queue)] * 3,
-        *[lambda: jobs.claim_next(worker, seconds(2), queue, (job_id, token))] * 2,
+        *[lambda: jobs.claim_next(worker, seconds(2), queue, done, rng.choice([1, 3]) if is_new else 1, is_new)] * 3,
+        lambda: jobs.report(worker, done, rng.choice([None, job_id])),
         *[lambda: jobs.fail(job_id, token, "oops")] * 2,
         lambda: rng.choice([jobs.finish, jobs.renew, jobs.complete])(job_id, token),
         lambda: jobs.leave(worker, queue, rng.choice([None, "unreadable"])),
@@ -551,16 +554,17 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, 
     jobs, undo = shop.jobs, Undo([vars(shop), vars(shop.jobs)])
     vars(jobs).update(_txraft_revision=revision, _txraft_undo=undo)
     shop.elapsed = timedelta()
+    marks = "prefetched", "singles", "cancelled", "quiet", "batches", "watchers"
     for _ in range(300):
         for _ in range(2):
             random_step(jobs, rng)
         before, savepoint = exact_state(), undo.begin()
         for _ in range(rng.choice([1, 2, 12])):
             random_step(jobs, rng)
-            used |= {each for each in ("prefetched", "singles", "cancelled", "quiet") if vars(jobs)[f"_Jobs__{each}"]}
+            used |= {each for each in marks if vars(jobs)[f"_Jobs__{each}"]}
         undo.rollback(savepoint)
         assert exact_state() == before
-    assert len(used) == (4 if revision == 2 else 0)
+    assert used == ({*marks} if revision == 2 else set())
 
 
 def test_a_rollback_in_a_long_queue_is_quick_and_keeps_each_order_that_counts() -> None:

@@ -39,7 +39,7 @@ class Audited(Machine):
     def act(self, steps: int) -> None:
         """Let random clients take so many steps. One entry has several, since a run has few entries."""
         common = [self.lock, self.claim, self.end_job]
-        rare = [self.renew_lock, self.unlock, self.put, self.retry, self.run_slots, self.cancel]
+        rare = [self.renew_lock, self.unlock, self.put, self.retry, self.run_slots, self.cancel, self.report]
         for _ in range(steps):
             self.random.choice(2 * common + rare)(self.random.randrange(12))
 
@@ -68,17 +68,35 @@ class Audited(Machine):
 
     def put(self, number: int) -> None:
         delay, key = number % 2 * LEASE, "key" if number % 3 == 0 else None
+        idle = [worker for worker in "012" if self.jobs.job_of(worker) is None]
         self.unfinished.add(self.jobs.put(number, delay=delay, key=key, attempts=2, backoff=LEASE))
+        for worker in idle:
+            self._note_jobs_of(worker)
 
     def claim(self, number: int) -> None:
-        # With a finish, even one that is refused, the job is prefetched.
-        job: Claimed[int] | None = self.jobs.claim_next(str(number % 3), LEASE, "", (0, 0) if number < 4 else None)[2]
-        if job is not None:
+        # With a finish, even one that is refused, the job is prefetched. So are a batch, and what `put` starts.
+        worker, done = str(number % 3), ((0, 0),) if number < 4 else ()
+        self.jobs.claim_next(worker, LEASE, "", done, count=1 + number // 6 * 2, is_watching=number % 2 == 0)
+        self._note_jobs_of(worker)
+
+    def _note_jobs_of(self, worker: str) -> None:
+        found: list[tuple[Claimed[int], int]] = self.jobs.jobs_of(worker, "", 3)[1]
+        for job, _ in found:
             assert job.id in self.unfinished, f"job {job.id} runs after its finish"
             token, end = self.promised.get(job.id, (0, timedelta()))
             assert job.token == token or (job.token > token and end <= self.elapsed), f"job {job.id} has two workers"
             self.promised[job.id] = job.token, self.elapsed + LEASE
             self.claims = [*self.claims[1 - RECENT :], (job.id, job.token)]
+
+    def report(self, number: int) -> None:
+        """Finish a worker's first job, keep its second one, and give back the third."""
+        held = [(job.id, job.token) for job, _ in self.jobs.jobs_of(str(number % 3), "", 3)[1]]
+        if len(held) > 1:
+            assert not self.jobs.report(str(number % 3), (held[0],), keep=held[1][0]), f"job {held[0][0]} was refused"
+            self.unfinished.remove(held[0][0])
+            self.finished += 1
+            for job_id, _ in (held[0], *held[2:]):
+                del self.promised[job_id]
 
     def end_job(self, number: int) -> None:
         for job_id, token in self.claims[-1 - number % RECENT :][:1]:

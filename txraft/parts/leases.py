@@ -64,10 +64,12 @@ class Lease:
     :ivar is_refused: whether the servers have said that it has ended.
     :ivar is_lost: whether the holder of a lock has given it up. No late answer brings it back.
     :ivar problem: why the last attempt to renew it got no answer.
+    :param first: the duration until the first renewal has succeeded, if that is shorter.
     """
 
-    def __init__(self, duration: timedelta, asked: float) -> None:
-        self.seconds = duration.total_seconds()
+    def __init__(self, duration: timedelta, asked: float, first: timedelta | None = None) -> None:
+        self._renewed_s = duration.total_seconds()
+        self.seconds = self._renewed_s if first is None else first.total_seconds()
         self.asked = asked
         self.is_refused = self.is_lost = False
         self.problem: Exception | None = None
@@ -82,6 +84,11 @@ class Lease:
     def until(self, share: float) -> float:
         """Return the seconds until this share of the lease has passed. They are 0 or less after that."""
         return 0.0 if self.is_refused or self.is_inherited else self.asked + share * self.seconds - clock()
+
+    def extend(self, asked: float) -> None:
+        """Note that a renewal has succeeded, which was sent at this time."""
+        self.asked = max(self.asked, asked)
+        self.seconds = self._renewed_s
 
     def stop(self) -> None:
         """Renew it no more. Any thread may call this, and so may a signal handler."""
@@ -140,10 +147,6 @@ class Keeper:
         """Call a function in the thread."""
         timer: Timer = self._background.call_later(seconds, function)
         return timer
-
-    def send(self, command: Callable[..., object], *arguments: object) -> None:
-        """Like `say_goodbye`, but return at once."""
-        self.remote.within(GOODBYE_S)._send(command, arguments, lambda result, error: None)
 
 
 class _Renewals:
@@ -205,7 +208,7 @@ class _Renewals:
         if self._notice_loss():
             return
         if is_renewed:
-            lease.asked = max(lease.asked, asked)
+            lease.extend(asked)
         self._plan(min(lease.seconds / 20, RETRY_S if is_renewed else MAX_RETRY_S))
 
     def _watch(self) -> None:

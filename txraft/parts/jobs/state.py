@@ -13,12 +13,13 @@ the most recent first, and `turn` tells each how many are ahead. The list needs 
 next one a little, and sinks as the others come back. A queue without jobs holds a roll call from time to time: `turn`
 answers as if one job were due. If no worker claims then, the queue ends.
 
-A job that is claimed together with a finish is prefetched: the worker's loop may never come for it, and doesn't say
-when it does. So the first lease that ends like this isn't held against the job.
+A job is prefetched if the worker's loop may never come for it, and doesn't say when it does. So the first lease that
+ends like this isn't held against the job. There are three ways to get one: with a finish, in a batch, and from a `put`
+that starts it for an idle worker. Each job has its own lease and token, also in a batch.
 
-The records are a format: users' methods may have them as parameters, and servers of 0.3 share their snapshots. So what
-revision 2 adds is in attributes of its own. They stay empty while revision 1 is active. See `txraft.typed.revisions`,
-also for the names with two underscores. A subclass may override a public method, so each keeps its callers.
+The `records` can't change. So what revision 2 adds is in attributes of its own. They stay empty while revision 1 is
+active. See `txraft.typed.revisions`, also for the names with two underscores. A subclass may override a public method,
+so each keeps its callers. If it overrides how jobs are claimed, its workers ask for one job at a time.
 
 Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
 """
@@ -29,7 +30,7 @@ import copy
 import heapq
 import inspect
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
@@ -47,7 +48,8 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
-from txraft.parts.jobs.texts import shown, valid
+from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
+from txraft.parts.jobs.texts import shown, size_of, valid
 from txraft.typed.arrival import arrives_equal
 from txraft.typed.hooks import Hook, call_hooks
 
@@ -77,138 +79,16 @@ QUIET = timedelta(seconds=50)
 ROLL_CALL = timedelta(seconds=10)
 """After a queue has had neither a job nor a claim for `QUIET`, its workers have so long to show that they are alive."""
 
+MAX_BATCH = 1000
+MAX_DELIVERY_BYTES = 1 << 20
+"""How many bytes of payloads `jobs_of` returns at most."""
+FIRST_LEASE = timedelta(seconds=2)
+"""The lease of a job that `put` starts. So long can a dead idle worker hold it."""
+
 CANCELLED_SHARE = 8
 """A heap is rebuilt when more than one in so many of its jobs are cancelled."""
 SMALL_INDEX = 1000
 """Up to this size, a rollback also restores the order of a dict in which the order means nothing."""
-
-
-@dataclass(frozen=True)
-class Claimed(Generic[T]):
-    """
-    A job that a worker has claimed.
-
-    :ivar token: identifies this claim. It is higher than those of all earlier claims.
-    :ivar attempt: 1 for the first attempt.
-    """
-
-    id: int
-    token: int
-    payload: T
-    attempt: int
-
-
-@dataclass(frozen=True)
-class Failed(Generic[T]):
-    """
-    A job whose attempts have all failed.
-
-    :ivar error: that of the last attempt.
-    :ivar time: when the last attempt failed.
-    """
-
-    id: int
-    payload: T
-    attempts: int
-    error: str
-    time: datetime
-
-
-@dataclass(frozen=True)
-class JobInfo:
-    """
-    A job, as an operator sees it. Each job can be shown like this, whatever its payload is.
-
-    :ivar payload: its first 500 characters, as text.
-    :ivar attempt: how many of its `attempts` have begun.
-    :ivar due: if it waits, when it is due, from the time of the last entry. Negative: it is overdue.
-    :ivar worker: if it runs, the worker's name.
-    :ivar error: if it has failed, the error of its last attempt. `time` is the end of that attempt.
-    """
-
-    id: int
-    queue: str
-    state: Literal["waiting", "running", "failed"]
-    payload: str
-    key: str | None
-    attempt: int
-    attempts: int
-    due: timedelta | None
-    worker: str | None
-    error: str | None
-    time: datetime | None
-
-
-@dataclass(frozen=True)
-class QueueInfo:
-    """
-    The numbers of jobs in a queue.
-
-    :ivar waiting: all that wait, for a worker or for their time.
-    :ivar ready: those of them that wait only for a worker. The count stops at 1,000.
-    :ivar due: when the first waiting job is due, from the time of the last entry. Negative: it is overdue.
-    """
-
-    name: str
-    waiting: int
-    ready: int
-    running: int
-    failed: int
-    due: timedelta | None
-
-
-@dataclass(frozen=True)
-class Totals:
-    """
-    How many jobs were ever put, have finished and have failed, in all queues.
-
-    :ivar queues: how many queues there are now.
-    """
-
-    put: int
-    finished: int
-    failed: int
-    queues: int
-
-
-@dataclass(slots=True)
-class _Job(Generic[T]):
-    """:ivar attempt: how many attempts have begun."""
-
-    payload: T
-    queue: str
-    key: str | None
-    attempts: int
-    backoff: timedelta
-    due: timedelta
-    attempt: int
-
-
-@dataclass(slots=True)
-class _Run:
-    """The lease of a running job. It outlasts a job that a command has completed, until the worker is done, too."""
-
-    worker: str
-    token: int
-    end: timedelta
-
-
-@dataclass(slots=True)
-class _Queue:
-    """
-    :ivar waiting: a heap of due time and id. It may have cancelled jobs, but not in the first place.
-    :ivar alarm: the due time of the first job, if that is in the future. Without jobs, the next step of the roll call.
-    :ivar keys: the ids of the waiting and running jobs that have keys.
-    :ivar failed: error and time by id, the oldest first.
-    :ivar idle: the workers that found nothing to claim, the most recent first.
-    """
-
-    waiting: list[tuple[timedelta, int]]
-    alarm: timedelta | None
-    running: int
-    keys: dict[str, int]
-    failed: dict[int, tuple[str, datetime]]
-    idle: list[str]
 
 
 class Jobs(Machine, Generic[T]):
@@ -223,7 +103,7 @@ class Jobs(Machine, Generic[T]):
     """
 
     _txraft_revision = 2
-    _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
+    _txraft_added = "cancel", "claim_next", "complete", "jobs_of", "listing", "migrate_from", "report"
 
     max_jobs: int | None = None
     max_failed: int = 10_000
@@ -231,7 +111,7 @@ class Jobs(Machine, Generic[T]):
     _jobs: dict[int, _Job[T]]
     _queues: dict[str, _Queue]
     _runs: dict[int, _Run]
-    _workers: dict[str, int]  # The job that each worker runs.
+    _workers: dict[str, int]  # The first job of each worker.
     _ends: list[tuple[timedelta, int]]  # Timers: end and job of each lease.
     _alarms: list[tuple[timedelta, str]]  # Timers: alarm and name of each queue that has one.
     _last_id: int
@@ -246,6 +126,9 @@ class Jobs(Machine, Generic[T]):
     __quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
     __has_roll_calls: bool  # False while there may be queues of revision 1 that lack their timer.
     __skipped_ids: int
+    __batches: dict[str, list[int]]  # By worker: its jobs after the first one.
+    # The idle workers for which `put` may start a job: the queue, until when, and the first lease.
+    __watchers: dict[str, tuple[str, timedelta, timedelta]]
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
         # A subclass may have other defaults.
@@ -289,6 +172,8 @@ class Jobs(Machine, Generic[T]):
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
+        if self.__watchers and not delay:
+            self.__start_for_watcher(self._last_id, queue)
         return self._last_id
 
     @command
@@ -358,7 +243,7 @@ class Jobs(Machine, Generic[T]):
     # -- workers
 
     @helper
-    def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[T]:
+    def work(self, queue: str = "", *, lease: timedelta = LEASE, batch: int = 1) -> Worker[T]:
         """
         Return the jobs of a queue as they become due, for `for` or `async for`.
 
@@ -369,13 +254,16 @@ class Jobs(Machine, Generic[T]):
         The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
 
         :param lease: how long a job stays with this worker after it has died.
+        :param batch: while jobs are short, claim and finish up to so many in one entry. That is much quicker, but a
+            worker that dies may have done so many without reporting them, and they run again.
         """
         # Here, so that a server doesn't load the clients' side.
         from txraft.parts.jobs.working import Worker
 
         require_text("queue", queue, may_be_empty=True)
         require_lease(lease)
-        return Worker(self, queue, lease)
+        require_number("batch", batch, 1, MAX_BATCH)
+        return Worker(self, queue, lease, batch)
 
     @command
     def claim(self, worker: str, lease: timedelta = LEASE, queue: str = "") -> Claimed[T] | None:
@@ -385,8 +273,8 @@ class Jobs(Machine, Generic[T]):
         :param worker: a unique name of the caller. If this worker already runs a job, it gets that job again.
         """
         _require_valid_claim(worker, lease, queue)
-        if self.__job_id_of(worker) is not None:
-            self._extend(self._workers[worker], lease)
+        if (job_id := self.__job_id_of(worker)) is not None:
+            self._extend(job_id, lease)
         elif self.__first_due(queue) is None:
             self.__list_as_idle(worker, queue)
         else:
@@ -469,21 +357,74 @@ class Jobs(Machine, Generic[T]):
         worker: str,
         lease: timedelta = LEASE,
         queue: str = "",
-        done: tuple[int, int] | None = None,
+        done: tuple[tuple[int, int], ...] = (),
+        count: int = 1,
+        is_watching: bool = False,
         with_payload: bool = True,
-    ) -> tuple[bool, int, Claimed[T] | None]:
+    ) -> tuple[list[int], int, int, Claimed[T] | None, timedelta]:
         """
-        Do `claim`, or `finish_and_claim` if `done` has the id and the token of a job. `work` does this for you.
+        Finish jobs, and claim up to `count`, including those that the worker still has. `work` does this for you.
 
-        Return whether the finish counted, how many attempts the new job has in all, and that job. 0: there is none.
+        Return the ids whose finish was refused, how many jobs the worker has, how many attempts the first one has in
+        all, that job, and `elapsed`. The jobs of a batch are prefetched, and only `jobs_of` returns them.
 
+        :param done: the id and the token of each job to finish.
+        :param is_watching: if no job is due, the worker watches `jobs_of`. So `put` may start one for it.
         :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
         """
-        if done is None:
-            is_finished, claimed = True, self.claim(worker, lease, queue)
+        require_number("count", count, 1, MAX_BATCH)
+        refused = []
+        if len(done) > 1:
+            _require_valid_claim(worker, lease, queue)
+            refused = self.__finish_all(done[:-1])
+        if done:
+            is_finished, claimed = self.finish_and_claim(*done[-1], worker, lease, queue)
+            if not is_finished:
+                refused.append(done[-1][0])
         else:
-            is_finished, claimed = self.finish_and_claim(*done, worker, lease, queue)
-        return is_finished, self._jobs[claimed.id].attempts if claimed else 0, claimed if with_payload else None
+            claimed = self.claim(worker, lease, queue)
+        if claimed is None:
+            if is_watching:
+                self.__list_as_watcher(worker, lease, queue)
+            return refused, 0, 0, None, self.elapsed
+        held = self.__fill_batch(worker, lease, queue, count) if count > 1 or worker in self.__batches else 1
+        is_included = with_payload and 1 in (held, count)
+        return refused, held, self._jobs[claimed.id].attempts, claimed if is_included else None, self.elapsed
+
+    @query
+    def jobs_of(
+        self, worker: str, queue: str = "", count: int = 1
+    ) -> tuple[int | None, list[tuple[Claimed[T], int]], timedelta]:
+        """
+        Return the worker's `turn`, up to `count` of its jobs with all their attempts, and their first end of a lease.
+
+        The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. `claim` and
+        `job_of` give such a job when it comes first. `work` does this for you.
+        """
+        require_number("count", count, 1, MAX_BATCH)
+        found, ends, left = [], [], MAX_DELIVERY_BYTES
+        for job_id in self.__job_ids_of(worker)[:count]:
+            job, run = self._jobs[job_id], self._runs[job_id]
+            if (size := size_of(job.payload)) is None or (left := left - size) < 0:
+                break
+            found.append((Claimed(job_id, run.token, job.payload, job.attempt), job.attempts))
+            ends.append(run.end)
+        return self.turn(worker, queue), found, min(ends, default=ZERO)
+
+    @command
+    def report(self, worker: str, done: tuple[tuple[int, int], ...] = (), keep: int | None = None) -> list[int]:
+        """
+        End a batch early: finish jobs as `claim_next` does, and give the others back. `work` does this for you.
+
+        Return the ids whose finish was refused.
+
+        :param keep: the id of a job that stays with the worker.
+        """
+        refused = self.__finish_all(done)
+        for job_id in self.__leases_of(worker):
+            if job_id != keep:
+                self.__give_back(job_id)
+        return refused
 
     @command
     def fail(self, id: int, token: int, error: str) -> bool:
@@ -501,10 +442,12 @@ class Jobs(Machine, Generic[T]):
     @command
     def leave(self, worker: str, queue: str = "", error: str | None = None) -> None:
         """
-        Forget a worker. If it has a job, that gets its place back, and the attempt doesn't count.
+        Forget a worker. Its jobs get their places back, and the attempts don't count.
 
-        :param error: let the attempt fail with this error instead.
+        :param error: let the attempt at its first job fail with this error instead.
         """
+        for later in self.__leases_of(worker)[1:]:
+            self.__give_back(later)
         job_id = self._workers.get(worker)
         if job_id is not None and error is not None:
             self.fail(job_id, self._runs[job_id].token, error)
@@ -523,7 +466,7 @@ class Jobs(Machine, Generic[T]):
         first, and this one should claim only if they don't.
         """
         if worker in self._workers:
-            # The answer to its claim was lost.
+            # `put` has started a job for it, or the answer to its claim was lost.
             return 0
         found = self._queues.get(queue)
         is_roll_call = queue in self.__quiet and self.elapsed >= self.__quiet[queue] + QUIET
@@ -674,7 +617,11 @@ class Jobs(Machine, Generic[T]):
             places += [(job_id, name) for job_id in (*waiting, *queue.failed)]
         assert sorted(places) == sorted((each, job.queue) for each, job in self._jobs.items()), "a job is misplaced"
         assert all(0 <= job.attempt <= job.attempts for job in self._jobs.values()), "a job had too many attempts"
-        assert self._workers == {run.worker: each for each, run in self._runs.items()}, "a worker has the wrong job"
+        held = sorted((each, worker) for worker in self._workers for each in self.__leases_of(worker))
+        assert held == sorted((each, run.worker) for each, run in self._runs.items()), "a worker has the wrong job"
+        assert all(later and worker in self._workers for worker, later in self.__batches.items()), "a batch is left"
+        for worker, (name, _, _) in self.__watchers.items():
+            assert name in self._queues and worker in self._queues[name].idle, f"{worker} watches, but isn't idle"
         assert self._ends == sorted((run.end, each) for each, run in self._runs.items()), "a lease has no timer"
         alarms = [(queue.alarm, name) for name, queue in self._queues.items() if queue.alarm is not None]
         assert self._alarms == sorted(alarms), "a queue has no timer"
@@ -698,8 +645,18 @@ class Jobs(Machine, Generic[T]):
         return job_id in self._runs and self._runs[job_id].token == token
 
     def __job_id_of(self, worker: str) -> int | None:
+        """Return the first job of a worker that no command has completed."""
         job_id = self._workers.get(worker)
-        return job_id if job_id in self._jobs else None
+        if job_id is None or job_id in self._jobs:
+            return job_id
+        return next(iter(self.__job_ids_of(worker)), None)
+
+    def __job_ids_of(self, worker: str) -> list[int]:
+        return [*filter(self._jobs.__contains__, self.__leases_of(worker))]
+
+    def __leases_of(self, worker: str) -> list[int]:
+        """Return the ids of a worker's jobs in their order, also of those that a command has completed."""
+        return [self._workers[worker], *self.__batches.get(worker, ())] if worker in self._workers else []
 
     def __first_due(self, name: str) -> int | None:
         queue = self._queues.get(name)
@@ -779,12 +736,19 @@ class Jobs(Machine, Generic[T]):
             self.__remove(self.__cancelled, name)
 
     def _start(self, name: str, worker: str, lease: timedelta) -> None:
-        """Let the first job of a queue run."""
-        queue, undo = self._queues[name], self._txraft_undo
-        if worker in self._workers:
+        """Let the first job of a queue run, as the only one of a worker."""
+        queue = self._queues[name]
+        while worker in self._workers:
             self.__end_lease(self._workers[worker])
         if worker in queue.idle:
             self.__unlist(worker, queue)
+        self._txraft_undo.item(self._workers, worker)
+        self._workers[worker] = self.__begin_attempt(name, worker, self.elapsed + lease)
+        self._tidy(name)
+
+    def __begin_attempt(self, name: str, worker: str, end: timedelta) -> int:
+        """Give the first job of a queue a lease, and return its id. The caller adds it to the worker's jobs."""
+        queue, undo = self._queues[name], self._txraft_undo
         _, job_id = undo.heappop(queue.waiting)
         if name in self.__cancelled:
             self.__skip_cancelled(name, self.__cancelled[name])
@@ -792,14 +756,44 @@ class Jobs(Machine, Generic[T]):
             undo.fields(queue, "running")
             undo.fields(self._jobs[job_id], "attempt")
             undo.item(self._runs, job_id)
-            undo.item(self._workers, worker)
         queue.running += 1
         self._jobs[job_id].attempt += 1
         self._last_token += 1
-        run = self._runs[job_id] = _Run(worker, self._last_token, self.elapsed + lease)
-        self._workers[worker] = job_id
-        self.__set_timer(self._ends, job_id, None, run.end)
-        self._tidy(name)
+        self._runs[job_id] = _Run(worker, self._last_token, end)
+        self.__set_timer(self._ends, job_id, None, end)
+        return job_id
+
+    def __start_for_watcher(self, job_id: int, name: str) -> None:
+        """Start a new job if it comes first, and if the first idle worker waits for that."""
+        queue = self._queues[name]
+        if not queue.idle or queue.waiting[0][1] != job_id or (worker := queue.idle[0]) not in self.__watchers:
+            return
+        watched, until, lease = self.__watchers[worker]
+        if watched == name and self.elapsed < until and worker not in self._workers:
+            self._start(name, worker, lease)
+            self.__add(self.__prefetched, job_id)
+
+    def __fill_batch(self, worker: str, lease: timedelta, name: str, count: int) -> int:
+        """Renew the jobs of a worker that has claimed one, and add due ones up to `count`. Return how many it has."""
+        held = self.__job_ids_of(worker)
+        for job_id in held[1:]:
+            self._extend(job_id, lease)
+        if not held or held[0] in self.__singles:
+            return len(held)
+        added: list[int] = []
+        end = self.elapsed + lease
+        for _ in range(count - len(held)):
+            if (first := self.__first_due(name)) is None or first in self.__singles:
+                break
+            added.append(self.__begin_attempt(name, worker, end))
+        if added:
+            changes.put(self, self.__batches, worker, self.__batches.get(worker, []) + added)
+            # Also the first job. It may be done, and not yet reported, when a later one kills the worker.
+            for job_id in held + added:
+                if job_id not in self.__prefetched:
+                    self.__add(self.__prefetched, job_id)
+            self._tidy(name)
+        return len(held) + len(added)
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]
@@ -812,8 +806,22 @@ class Jobs(Machine, Generic[T]):
     def __end_lease(self, job_id: int) -> None:
         run = self._runs[job_id]
         self.__remove(self._runs, job_id)
-        self.__remove(self._workers, run.worker)
+        if run.worker in self.__batches:
+            self.__leave_batch(run.worker, job_id)
+        else:
+            self.__remove(self._workers, run.worker)
         self.__set_timer(self._ends, job_id, run.end, None)
+
+    def __leave_batch(self, worker: str, job_id: int) -> None:
+        later, undo = self.__batches[worker], self._txraft_undo
+        if self._workers[worker] == job_id:
+            undo.item(self._workers, worker)
+            self._workers[worker] = job_id = later[0]
+        place = later.index(job_id)
+        undo.call(later.insert, place, job_id)
+        del later[place]
+        if not later:
+            self.__remove(self.__batches, worker)
 
     def __take_out(self, job_id: int) -> None:
         """Take a running job out of its queue. The caller decides what becomes of it, and of its lease."""
@@ -832,6 +840,10 @@ class Jobs(Machine, Generic[T]):
         self._tidy(job.queue)
         self._finished += 1
         return job.payload
+
+    def __finish_all(self, done: Iterable[tuple[int, int]]) -> list[int]:
+        """Return the ids whose finish was refused."""
+        return [job_id for job_id, token in done if not self.finish(job_id, token)]
 
     def __give_back(self, job_id: int) -> None:
         """End a lease. Its job gets its place back, and the attempt doesn't count."""
@@ -920,20 +932,33 @@ class Jobs(Machine, Generic[T]):
         return self._queues[name]
 
     def __list_as_idle(self, worker: str, name: str) -> None:
-        if worker in self._workers:
+        while worker in self._workers:
             self.__end_lease(self._workers[worker])
         queue = self._queue(name)
         if worker in queue.idle:
             self.__unlist(worker, queue)
+        self.__forget_watchers(queue.idle[MAX_IDLE - 1 :])
         self._txraft_undo.fields(queue, "idle")
         queue.idle = [worker, *queue.idle[: MAX_IDLE - 1]]
         if name in self.__quiet:
             self.__remove(self.__quiet, name)
         self._tidy(name)
 
+    def __list_as_watcher(self, worker: str, lease: timedelta, name: str) -> None:
+        if name in self._queues and worker in self._queues[name].idle:
+            # Until the next roll call. A worker that has been silent for longer is more likely to be dead.
+            watcher = name, self.elapsed + QUIET + ROLL_CALL, min(lease, FIRST_LEASE)
+            changes.put(self, self.__watchers, worker, watcher)
+
     def __unlist(self, worker: str, queue: _Queue) -> None:
         self._txraft_undo.content(queue.idle)
         queue.idle.remove(worker)
+        self.__forget_watchers([worker])
+
+    def __forget_watchers(self, workers: list[str]) -> None:
+        for worker in workers:
+            if worker in self.__watchers:
+                self.__remove(self.__watchers, worker)
 
     def _tidy(self, name: str) -> None:
         """Set a queue's timer after a change. Forget the queue if it has neither jobs nor workers."""
@@ -952,6 +977,7 @@ class Jobs(Machine, Generic[T]):
             self._txraft_undo.fields(queue, "alarm")
             queue.alarm = alarm
         if not is_kept:
+            self.__forget_watchers(queue.idle)
             self.__remove(self._queues, name, keeps_order=True)
 
     def __roll_call(self, name: str) -> timedelta | None:

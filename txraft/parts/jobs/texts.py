@@ -1,10 +1,12 @@
-"""Payloads and errors as short texts that can always be sent, whatever a command has put."""
+"""Payloads and errors as short texts that can always be sent, whatever a command has put, and their sizes."""
 
 from __future__ import annotations
 
 import dataclasses
 import reprlib
 from typing import Any
+
+from txraft.typed.encoding import Codec
 
 MAX_SHOWN = 500
 """The most characters that are shown of a payload."""
@@ -39,6 +41,7 @@ class _Repr(reprlib.Repr):
 
 
 _repr = _Repr().repr
+_any = Codec(Any)
 
 
 def shown(payload: object) -> str:
@@ -50,3 +53,11 @@ def shown(payload: object) -> str:
 def valid(text: str) -> str:
     """Return a text with escapes for what isn't valid Unicode, such as half an emoji."""
     return text.encode(errors="backslashreplace").decode()
+
+
+def size_of(payload: object) -> int | None:
+    """Return about how many bytes a payload has in an answer, or None if it can't be encoded. Only for queries."""
+    try:
+        return len(_any.encode_exactly(payload))
+    except (TypeError, ValueError, RecursionError):
+        return None

@@ -8,7 +8,6 @@ import contextlib
 import inspect
 import math
 import os
-import secrets
 import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -19,20 +18,32 @@ from typing import Any, Generic, Literal, Self, TypeVar
 from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
-from txraft.parts.arguments import MAX_ERROR
-from txraft.parts.jobs.state import Claimed, Jobs
+from txraft.parts.arguments import MAX_ERROR, ZERO
+from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of
+from txraft.parts.jobs.records import Claimed
+from txraft.parts.jobs.state import FIRST_LEASE, Jobs
 from txraft.parts.jobs.stopping import Cause, Orders
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
+from txraft.typed.parts import original
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+_Answer = tuple[list[int], int, int, Claimed[T] | None, timedelta]
+"""What `Jobs.claim_next` returns."""
 
 TURN_S = 0.1
 """How long an idle worker lets each one ahead of it take a due job."""
 MAX_TURNS = 10
 PREFETCHED_S = 0.5
-"""How long a job that was claimed with the last finish may wait for the loop. Then other workers should get it."""
+"""How long a prefetched job may wait for the loop, and a finished one for its report. Then others should get them."""
+SHORT = 0.2
+"""A batch should take this share of that time. Only a loop whose jobs are as short lets `put` start the next one."""
+GROWTH = 4
+"""A loop asks for at most so many times the jobs that it has done since its last claim."""
+CLOCK_RATE = 0.99
+"""While the cluster's clock counts a second, a worker's counts at least so much."""
 CLOSED_S = 0.25
 """How often a blocking loop that waits for a job looks whether its client was closed."""
 OLD_VERSION_S = 1.0
@@ -107,11 +118,12 @@ class Job(Generic[T]):
 class Worker(Generic[T]):
     """What `Jobs.work` returns. Each `for` or `async for` over it runs one job at a time."""
 
-    def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta) -> None:
+    def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta, batch: int = 1) -> None:
         self._client = Remote.of(jobs)
         self._jobs = jobs
         self._queue = queue
         self._duration = lease
+        self._batch_size = batch
         self._is_stopped = False
         self._loops: list[_Loop[T]] = []
 
@@ -156,10 +168,12 @@ class Worker(Generic[T]):
 
 class _Loop(Generic[T]):
     """
-    One loop over a `Worker`. The servers know it by a name, under which it has one job at most.
+    One loop over a `Worker`.
 
-    The finish of a job also prefetches the next one. The client's `Keeper` renews the lease of the current job. It also
-    gives the prefetched job back if the program doesn't come for it.
+    The finish of a `Batch` also prefetches the next one. The client's `Keeper` renews the lease of the current job.
+
+    While its jobs are short, an idle loop lets `put` start the next one, with a short first lease. Its watch delivers
+    that job. A loop with long jobs would gain little, and could lose the job if that blocks the keeper's thread.
 
     :ivar remote: for the program's thread or event loop.
     """
@@ -168,23 +182,28 @@ class _Loop(Generic[T]):
         self.remote = remote
         self._worker = worker
         self._jobs, self._queue, self._duration = worker._jobs, worker._queue, worker._duration
-        self._name = _new_name()
         self._pid = os.getpid()
         self._keeper = leases.Keeper.of(worker._client)
         self._start = leases.starter()
         self._outage = leases.Outage("a worker")
         self._orders = Orders(remote)
         self._job: Job[T] | None = None
-        self._prefetched: Job[T] | None = None
-        self._prefetched_lock = leases.real_lock()
-        self._prefetched_timer: leases.Timer | None = None
-        self._may_have_job = False  # Whether the servers may have a job under this name.
+        self._batch = Batch(self._jobs, self._queue, self._duration, self._keeper)
+        self._patience_s = min(PREFETCHED_S, RENEWED * self._duration.total_seconds())
+        self._has_own_claims = not _has_txrafts_claims(self._jobs)
+        # The last claim: when it was sent, the cluster's time in its answer, and how many jobs the loop then had.
+        self._asked, self._elapsed, self._held = 0.0, ZERO, 0
+        # When the program got the first of the latest jobs, how many it has ended, and their mean duration.
+        self._began, self._ended, self._pace_s = 0.0, 0, math.inf
+        self._is_new_batch = True
+        self._may_have_job = False  # Whether the servers may have a job of this loop.
+        self._is_watching = False  # Whether the last claim has allowed `put` to start a job.
         self._is_idle = False  # Whether the servers list this worker as idle.
         self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
         # Up to this time, revision 1 of `Jobs` counts as active.
         self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
         self._timeouts = 0  # How often in a row a claim has worked, and its payload hasn't arrived.
-        self._goodbyes: list[tuple[Any, ...]] = []  # Commands and their arguments that the servers must still get.
+        self._goodbyes: list[Call] = []  # What the servers must still get.
         self._interrupt: Callable[[], object] | None = None
         self._is_closed = False
         worker._loops.append(self)
@@ -206,11 +225,13 @@ class _Loop(Generic[T]):
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
             raise Unavailable("the client was closed")
-        job = self._take_prefetched()
+        job = self._batch.take()
         if job is None or job._lease.until(FRESH) <= 0:
             job = await self._fetch_until_stopped()
         self._job = None if self._worker._is_stopped else job
         if job := self._job:
+            if self._is_new_batch:
+                self._is_new_batch, self._began, self._ended = False, clock(), 0
             self._keeper.keep(job._lease, self._jobs.renew, job.id, job.token, self._duration)
         return job
 
@@ -250,11 +271,11 @@ class _Loop(Generic[T]):
         may_wait = not self.remote._ends_idle_workers
         while not self._worker._is_stopped:
             try:
-                if self._is_idle and may_wait:
-                    await self._wait_for_turn()
-                _, job = await self._claim(None)
-                if job is not None and await self._is_fresh(job):
-                    return job
+                jobs = await self._wait_for_turn() if self._is_idle and may_wait else []
+                jobs = jobs or await self._claim()
+                if jobs and await self._is_fresh(jobs[0]):
+                    self._hold(jobs[1:], jobs[0])
+                    return jobs[0]
                 if (self._is_idle or self._has_other_class) and not may_wait:
                     break
                 if self._has_other_class:
@@ -264,70 +285,135 @@ class _Loop(Generic[T]):
                 await self._outage.endure(self.remote, error)
         return None
 
-    async def _wait_for_turn(self) -> None:
-        """Wait until a job is due, and the idle workers ahead of this one have had their chance."""
-        turn, name, queue = self._jobs.turn, self._name, self._queue
-        while ahead := await self.remote.wait(lambda ahead: ahead is not None, turn, name, queue):
-            patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS))
-            try:
-                ahead = await patient.wait(lambda ahead: not ahead, turn, name, queue)
-            except TimeoutError:
-                return
+    async def _wait_for_turn(self) -> list[Job[T]]:
+        """
+        Wait until a job is due, and the idle workers ahead of this one have had their chance.
+
+        Return the job that `put` has started for this loop. An empty list means that the loop should claim.
+        """
+        while True:
+            ahead, jobs = await self._watch(self.remote, lambda ahead: ahead is not None)
+            if ahead:
+                try:
+                    patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS))
+                    ahead, jobs = await self._watch(patient, lambda ahead: not ahead)
+                except TimeoutError:
+                    return []
             if ahead == 0:
-                return
+                break
+        if not (jobs and self._is_idle and jobs[0]._lease.until(FRESH) > 0):
+            return []
+        self._is_idle, self._is_new_batch, self._held = False, True, 1
+        return jobs
+
+    async def _watch(self, remote: Remote, is_wanted: Callable[[int | None], bool]) -> tuple[int | None, list[Job[T]]]:
+        """Wait for a result of `Jobs.turn`. Return it, and the job that `put` has started."""
+        arguments = self._batch.name, self._queue
+        if not self._is_watching:
+            return await remote.wait(is_wanted, self._jobs.turn, *arguments), []
+        waiting = remote.wait(lambda answer: is_wanted(answer[0]), self._jobs.jobs_of, *arguments, 1)
+        return await self._deliver(waiting, 1, min(self._duration, FIRST_LEASE))
+
+    async def _deliver(
+        self,
+        asking: Awaitable[tuple[int | None, list[tuple[Claimed[T], int]], timedelta]],
+        count: int,
+        lease: timedelta,
+    ) -> tuple[int | None, list[Job[T]]]:
+        """Return the turn and the jobs from an answer of `Jobs.jobs_of`. There are none if a payload spoils it."""
+        try:
+            ahead, found, end = await asking
+        except Exception as error:
+            if not await self._is_of_payloads(error, count):
+                raise
+            return 0, []
+        # The answer may be old. But the cluster's clock showed `_elapsed` no earlier than the claim was sent.
+        lasts_until = self._asked + CLOCK_RATE * (end - self._elapsed).total_seconds()
+        began = min(clock(), lasts_until - lease.total_seconds())
+        return ahead, [Job(self, each, Lease(self._duration, began, lease), attempts) for each, attempts in found]
+
+    async def _is_of_payloads(self, error: Exception, count: int) -> bool:
+        """Return whether `Jobs.jobs_of` fails again. An error that comes once is the program's, as from a signal."""
+        if isinstance(error, UpgradePending | AnswerNotKept | CommandFailed | TypeError):
+            return True
+        if isinstance(error, TimeoutError) or not self._may_be_of_payload(error):
+            return False
+        try:
+            await self.remote.within(GOODBYE_S).call(self._jobs.jobs_of, self._batch.name, self._queue, count)
+        except Exception as again:
+            return type(again) is type(error)
+        return False
 
     async def _is_fresh(self, job: Job[T]) -> bool:
         """Return whether enough of the lease is left to begin. A large payload would be as slow in each new claim."""
         if job._lease.until(FRESH) <= 0:
             asked = clock()
             if await self.remote.call(self._jobs.renew, job.id, job.token, self._duration):
-                job._lease.asked = asked
+                job._lease.extend(asked)
         return job._lease.until(FRESH) > 0
 
-    async def _claim(self, done: Job[T] | None) -> tuple[bool, Job[T] | None]:
-        """Finish a job if there is one, and claim another. Return whether the finish counted, and the new job."""
-        asked = clock()
-        self._may_have_job, self._is_idle = True, False
+    async def _claim(self) -> list[Job[T]]:
+        """Report the jobs that are done, and return new ones."""
+        fitting = 0 if self._has_own_claims else SHORT * self._patience_s / max(self._pace_s, 1e-9)
+        count = max(1, int(min(self._worker._batch_size, GROWTH * self._ended, fitting)))
+        self._is_watching = fitting >= 1 and not self.remote._ends_idle_workers
+        jobs = await self._claim_up_to(count)
+        if self._held and not jobs:
+            asking = self.remote.call(self._jobs.jobs_of, self._batch.name, self._queue, count)
+            # A claim of one job finds out what is wrong with its payload.
+            jobs = (await self._deliver(asking, count, self._duration))[1] or await self._claim_up_to(1)
+        return jobs
+
+    async def _claim_up_to(self, count: int) -> list[Job[T]]:
+        """Send one claim. Return its job, or nothing if the answer has a batch or no job."""
+        self._asked, self._held = clock(), 0
+        self._may_have_job, self._is_idle, self._is_new_batch = True, False, True
         self._goodbyes.clear()
         try:
-            counted, attempts, claimed = await self._send_claim(done)
+            refused, self._held, attempts, claimed, self._elapsed = await self._send_claim(self._batch.done(), count)
         except _Undeliverable as undeliverable:
+            self._batch.confirm()
             await self._leave_unread(*undeliverable.args)
-            return True, None
+            return []
+        self._batch.confirm(refused)
         self._outage.end()
         self._has_other_class, self._timeouts = False, 0
-        self._may_have_job, self._is_idle = claimed is not None, claimed is None
-        return counted, None if claimed is None else Job(self, claimed, Lease(self._duration, asked), attempts)
+        self._may_have_job, self._is_idle = bool(self._held) or self._is_watching, not self._held
+        return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
-    async def _send_claim(self, done: Job[T] | None) -> tuple[bool, int, Claimed[T] | None]:
+    async def _send_claim(self, done: Done, count: int) -> _Answer[T]:
         """Return what `Jobs.claim_next` does. :raises _Undeliverable:"""
         try:
-            return await self._call_claim(done, with_payload=True)
+            return await self._call_claim(done, count, with_payload=True)
         except Exception as error:
             if not self._may_be_of_payload(error):
                 raise
             # The claim is repeated, since the error may have rolled it back.
-            _, attempts, _ = await self._call_claim(done, with_payload=False)
+            _, held, attempts, _, elapsed = await self._call_claim(done, 1, with_payload=False)
             claimed = await self._read_job(error)
             if claimed is None and clock() < self._old_until and not isinstance(error, AnswerNotKept):
                 raise
-            return True, attempts, claimed
+            return [], 0 if claimed is None else max(1, held), attempts, claimed, elapsed
 
-    async def _call_claim(self, done: Job[T] | None, with_payload: bool) -> tuple[bool, int, Claimed[T] | None]:
-        jobs, arguments = self._jobs, (self._name, self._duration, self._queue)
+    async def _call_claim(self, done: Done, count: int, with_payload: bool) -> _Answer[T]:
+        jobs, arguments = self._jobs, (self._batch.name, self._duration, self._queue)
         if clock() >= self._old_until:
-            finished = None if done is None else (done.id, done.token)
             try:
-                return await self.remote.call(jobs.claim_next, *arguments, finished, with_payload)
+                return await self.remote.call(jobs.claim_next, *arguments, done, count, self._is_watching, with_payload)
             except UpgradePending:
                 self._old_until = clock() + OLD_VERSION_S
+        self._is_watching = False
         if not with_payload:
             # Revision 1 has no rollback, so the first claim has counted.
-            return True, 0, None
-        if done is None:
-            return True, 0, await self.remote.call(jobs.claim, *arguments)
-        counted, claimed = await self.remote.call(jobs.finish_and_claim, done.id, done.token, *arguments)
-        return counted, 0, claimed
+            return [], 0, 0, None, ZERO
+        # There are several only if the cluster was restored from a backup of revision 1.
+        refused = [job_id for job_id, token in done[:-1] if not await self.remote.call(jobs.finish, job_id, token)]
+        if done:
+            counted, claimed = await self.remote.call(jobs.finish_and_claim, *done[-1], *arguments)
+            refused += [] if counted else [done[-1][0]]
+        else:
+            claimed = await self.remote.call(jobs.claim, *arguments)
+        return refused, int(claimed is not None), 0, claimed, ZERO
 
     async def _read_job(self, first: Exception) -> Claimed[T] | None:
         """
@@ -336,7 +422,7 @@ class _Loop(Generic[T]):
         :raises _Undeliverable: the payload is to blame. Nothing checks one that the owner's command puts.
         """
         try:
-            claimed = await self.remote.call(self._jobs.job_of, self._name)
+            claimed = await self.remote.call(self._jobs.job_of, self._batch.name)
         except Unavailable as error:
             self._timeouts += 1
             if self._timeouts < MAX_TIMEOUTS or self.remote.is_closed:
@@ -367,34 +453,11 @@ class _Loop(Generic[T]):
         elif not was_known:
             log.warning("a worker waits, since the active class has another payload type, as in a migration: %s", error)
         problem = None if self._has_other_class else f"the payload can't be delivered: {_text_of(error)}"
-        await self.remote.call(self._jobs.leave, self._name, self._queue, problem)
+        await self.remote.call(self._jobs.leave, self._batch.name, self._queue, problem)
         self._may_have_job, self._timeouts = False, 0
 
-    # -- the prefetched job
-
-    def _put_aside(self, job: Job[T]) -> None:
-        """Keep a job for the next step of the loop, but not for long."""
-        self._prefetched = job
-        patience_s = job._lease.asked + min(PREFETCHED_S, RENEWED * job._lease.seconds) - clock()
-        self._prefetched_timer = self._keeper.call_later(patience_s, partial(self._give_back, job))
-
-    def _take_prefetched(self) -> Job[T] | None:
-        if self._prefetched_timer is not None:
-            self._prefetched_timer.cancel()
-        with self._prefetched_lock:
-            job, self._prefetched, self._prefetched_timer = self._prefetched, None, None
-        return job
-
-    def _give_back(self, job: Job[T]) -> None:
-        """This runs in the keeper's thread."""
-        # A new name, or the `leave` could hit the next job of this loop.
-        new_name = _new_name()
-        with self._prefetched_lock:
-            if self._prefetched is not job:
-                return
-            name, self._name, self._prefetched = self._name, new_name, None
-        self._goodbyes.append((self._jobs.leave, name, self._queue))
-        self._keeper.send(self._jobs.leave, name, self._queue)
+    def _hold(self, waiting: list[Job[T]], current: Job[T] | None = None) -> None:
+        self._batch.hold(waiting, current, self._held, self._asked + self._patience_s - clock())
 
     # -- ending a job
 
@@ -404,6 +467,8 @@ class _Loop(Generic[T]):
             return False
         cause = None if error is None else self._orders.cause_of(error)
         self._orders.forget()
+        self._ended += 1
+        self._pace_s = (clock() - self._began) / self._ended
         try:
             if error is None:
                 await self._finish(job)
@@ -412,9 +477,9 @@ class _Loop(Generic[T]):
                 await self._insist(self._jobs.fail, job.id, job.token, _text_of(error))
                 return True
             elif cause is Cause.CTRL_C or (cause is Cause.CANCELLED and self._worker._is_stopped):
-                await self._say_goodbye(self._jobs.leave, self._name, self._queue)
+                await self._say_goodbye(*self._batch.goodbyes())
             elif not isinstance(error, GeneratorExit):
-                await self._say_goodbye(self._jobs.fail, job.id, job.token, _text_of(error))
+                await self._say_goodbye((self._jobs.fail, job.id, job.token, _text_of(error)))
             return False
         finally:
             job._end()
@@ -422,20 +487,25 @@ class _Loop(Generic[T]):
                 self.leave_soon()
 
     async def _finish(self, job: Job[T]) -> None:
-        async def finish_and_claim() -> bool:
-            counted, prefetched = await self._claim(job)
-            if prefetched is not None:
-                self._put_aside(prefetched)
-            return counted
+        if self._batch.finish(job, may_wait=not (self._worker._is_stopped or self._is_closed)):
+            return
+        finishing = self._batch.finishing()
+        assert finishing is not None
+        answer = await self._insist(*finishing, while_open=self._prefetch)
+        if answer is None:
+            warn_of([job.id])
+        else:
+            self._batch.confirm(answer if isinstance(answer, list) else [] if answer else [job.id])
 
-        if not await self._insist(self._jobs.finish, job.id, job.token, while_open=finish_and_claim):
-            log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job.id)
+    async def _prefetch(self) -> bool:
+        self._hold(await self._claim())
+        return True
 
     async def _insist(
-        self, command: Callable[..., bool], *arguments: object, while_open: Callable[[], Awaitable[bool]] | None = None
-    ) -> bool:
+        self, command: Callable[..., Any], *arguments: object, while_open: Callable[[], Awaitable[bool]] | None = None
+    ) -> Any:
         """
-        Repeat a command until the cluster answers, and return the answer. Return False if the worker was stopped.
+        Repeat a command until the cluster answers, and return the answer. Return None if the worker was stopped.
 
         :param while_open: does the same and more. It replaces the command while the loop may go on.
         """
@@ -448,37 +518,37 @@ class _Loop(Generic[T]):
                 except PASSING as error:
                     if self._worker._is_stopped:
                         self._goodbyes.append((command, *arguments))
-                        return False
+                        return None
                     await self._outage.endure(self.remote, error)
         except GeneratorExit:
             raise
         except BaseException:
             # Such as Ctrl-C, or a closed client. The attempt is over, so it shouldn't be repeated.
-            await self._say_goodbye(command, *arguments)
+            await self._say_goodbye((command, *arguments))
             raise
 
-    async def _say_goodbye(self, command: Callable[..., object], *arguments: object) -> None:
-        """Try a command for a short time. If that fails, the end of the loop tries again."""
-        self._goodbyes.append(goodbye := (command, *arguments))
-        with contextlib.suppress(Refusal):
-            await self.remote.within(GOODBYE_S).call(command, *arguments)
-            self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
+    async def _say_goodbye(self, *calls: Call) -> None:
+        """Try commands for a short time. If that fails, the end of the loop tries again."""
+        self._goodbyes += calls
+        await self._leave(self.remote)
 
     # -- ending the loop
 
     def close(self) -> None:
-        """End this loop. One of the `leave` methods must follow, which takes back a job that hasn't begun."""
+        """End this loop. One of the `leave` methods must follow, which takes back the jobs that haven't begun."""
         self._is_closed = True
         self._worker._loops.remove(self)
         self._before_stop.pop(self._leave_before_stop)
         if self._is_inherited:
             return
-        self._take_prefetched()
+        self._batch.close()
         # Another thread or task may still work on the job.
         if self._job is None or self._job._state != "running":
-            self._goodbyes.append((self._jobs.leave, self._name, self._queue))
+            self._goodbyes += self._batch.goodbyes()
             if self._job is not None:
                 self._job._end()
+        else:
+            self._goodbyes += filter(None, [self._batch.give_back()])
 
     async def close_and_leave(self) -> None:
         """End this loop, and tell the servers with the program's client, or else without it."""
@@ -519,17 +589,26 @@ class _Loop(Generic[T]):
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
     async def _leave_before_stop(self) -> None:
-        """Give back a prefetched job before the program's own server stops. After `break`, the loop ends only later."""
-        if self._take_prefetched() is not None:
-            name, self._name, self._may_have_job = self._name, _new_name(), False
-            await leases.say_goodbye(self.remote, self._jobs.leave, name, self._queue)
+        """End the batch before the program's own server stops. After `break`, the loop ends only later."""
+        await self._say_goodbye(*self._last_words())
 
     def leave_at_exit(self) -> None:
-        """Give back a prefetched job of a loop that nothing has ended."""
+        """End the batch of a loop that nothing has ended."""
         if not self._is_inherited and self._may_have_job:
-            if self._take_prefetched() is not None:
-                self._goodbyes.append((self._jobs.leave, self._name, self._queue))
+            self._goodbyes += self._last_words()
             self.leave_blocking()
+
+    def _last_words(self) -> list[Call]:
+        """Return the commands that free the jobs of a loop that may never go on. A job that runs stays."""
+        if self._is_closed:
+            return []
+        is_getting_a_job = self._interrupt is not None and not self._is_idle
+        if is_getting_a_job or (self._job is not None and self._job._state != "over"):
+            return [*filter(None, [self._batch.give_back()])]
+        if not (self._batch.is_pending or (self._is_idle and self._is_watching)):
+            return []
+        self._is_idle = False
+        return self._batch.goodbyes()
 
 
 class _Undeliverable(Exception):
@@ -566,8 +645,13 @@ def _has_claim_next(jobs: Any) -> bool:
     return method is not None and "with_payload" in inspect.signature(method).parameters
 
 
-def _new_name() -> str:
-    return f"{leases.process_name()}/{secrets.token_hex(8)}"
+def _has_txrafts_claims(jobs: Any) -> bool:
+    """Return False if a subclass decides who gets a job, such as to limit how many run. Batches would bypass that."""
+    for name in ("claim", "claim_next", "finish_and_claim", "job_of", "jobs_of", "report"):
+        method = getattr(getattr(jobs, name, None), "method", None)
+        if method is None or original(method) is not getattr(Jobs, name):
+            return False
+    return True
 
 
 def _text_of(error: BaseException) -> str:

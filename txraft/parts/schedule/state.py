@@ -204,9 +204,9 @@ class Schedule(Machine):
         return [_info(name, entry, self.__skipped.get(name)) for name, entry in islice(self._entries.items(), limit)]
 
     @helper
-    def work(self, queue: str = "", *, lease: timedelta = LEASE) -> Worker[Slot]:
+    def work(self, queue: str = "", *, lease: timedelta = LEASE, batch: int = 1) -> Worker[Slot]:
         """Return the jobs of the schedules that use this queue, for a loop. See `Jobs.work`."""
-        return self.jobs.work(queue, lease=lease)
+        return self.jobs.work(queue, lease=lease, batch=batch)
 
     @command
     def plan(self, plans: list[_Plan]) -> None:

@@ -8,7 +8,6 @@ import queue
 import threading
 from collections.abc import Callable, Generator
 from datetime import timedelta
-from functools import partial
 from math import inf
 from typing import Any, Self
 
@@ -78,12 +77,12 @@ class Shared:
         background.run(renew)
 
     def give_back_prefetched(self) -> None:
-        """Let workers between two jobs give back the next one, as they do after a real moment. Nobody renews it."""
+        """Let workers give back their prefetched jobs, as they do after a real moment. Nobody renews those."""
         if (background := self._background) is None:
             return
         for loop in [*working._unfinished]:
-            if loop._keeper is background.keeper and (job := loop._prefetched) is not None:
-                background.run(partial(loop._give_back, job))
+            if loop._keeper is background.keeper and loop._batch.is_pending:
+                background.run(loop._batch.give_back)
 
 
 class _Background(Background):

@@ -1,0 +1,181 @@
+"""
+`Batch`: the jobs that a worker's loop has claimed ahead, and those that it has done but not yet reported.
+
+A loop without `batch` has a batch of one job. The servers know a loop by a name, under which it has its jobs. If a
+batch takes too long, the keeper's thread reports what is done, and gives back what hasn't begun. The loop then takes a
+new name. Otherwise that command could arrive late, and hit the next batch.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Iterable
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from txraft.parts import leases
+from txraft.parts.leases import GOODBYE_S, PASSING, RETRY_S, log
+
+if TYPE_CHECKING:
+    from txraft.parts.jobs.state import Jobs
+    from txraft.parts.jobs.working import Job
+
+T = TypeVar("T")
+
+Call = tuple[Any, ...]
+"""A command and its arguments."""
+Done = tuple[tuple[int, int], ...]
+"""The ids and tokens of jobs."""
+
+
+class Batch(Generic[T]):
+    """
+    What one loop has at the servers. The loop and the keeper's thread share it.
+
+    :ivar name: the loop's name at the servers.
+    """
+
+    def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta, keeper: leases.Keeper) -> None:
+        self.name = _new_name()
+        self._jobs, self._queue, self._lease, self._keeper = jobs, queue, lease, keeper
+        self._lock = leases.real_lock()
+        self._waiting: deque[Job[T]] = deque()
+        self._current: int | None = None  # The id of the job that the program has.
+        self._is_single = True  # Whether the servers have only one job under the name.
+        self._done: list[tuple[int, int]] = []
+        self._reported: Done = ()  # What the keeper has sent, until an answer confirms it.
+        self._old_name: str | None = None  # The servers may still have jobs under it.
+        self._timer: leases.Timer | None = None
+        self._round: object = None  # Identifies the timer that counts. None: there is nothing to give back.
+        self._is_closed = False
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether there is something to give back or to report, apart from the program's current job."""
+        return self._round is not None or bool(self._reported)
+
+    # -- the program's thread
+
+    def hold(self, waiting: Iterable[Job[T]], current: Job[T] | None, held: int, patience_s: float) -> None:
+        """
+        Keep jobs for the next steps of the loop, but not for longer than `patience_s`.
+
+        :param current: a further one, which the program gets now.
+        :param held: how many jobs the servers have under the name. Some may not have been delivered.
+        """
+        with self._lock:
+            self._waiting.extend(waiting)
+            self._current, self._is_single = None if current is None else current.id, held == 1
+            if not self._waiting and held <= 1:
+                return
+            self._round = this_round = object()
+        self._timer = self._keeper.call_later(patience_s, partial(self.give_back, this_round))
+
+    def take(self) -> Job[T] | None:
+        """Return the next job for the program, or None."""
+        with self._lock:
+            if not self._waiting:
+                return None
+            job = self._waiting.popleft()
+            self._current = job.id
+            if self._is_single:
+                self._disarm()
+            return job
+
+    def finish(self, job: Job[T], may_wait: bool) -> bool:
+        """Note that a job is done. Return True if its report can wait. Otherwise the caller must send `done`."""
+        with self._lock:
+            self._done.append((job.id, job.token))
+            self._current = None
+            if may_wait and self._waiting:
+                return True
+            self._disarm()
+            return False
+
+    def done(self) -> Done:
+        """Forget the jobs that wait, and return those to report. Call `confirm` when the servers have answered."""
+        with self._lock:
+            self._disarm()
+            return (*self._reported, *self._done)
+
+    def finishing(self) -> Call | None:
+        """Return the command that reports `done` without a claim, or None if nothing is done."""
+        done = self.done()
+        if len(done) > 1:
+            return self._jobs.report, self.name, done
+        return (self._jobs.finish, *done[0]) if done else None
+
+    def confirm(self, refused: Iterable[int] = ()) -> None:
+        """The servers have got `done`, and have refused the jobs with these ids."""
+        with self._lock:
+            done, self._done, self._reported = self._done, [], ()
+        if refused:
+            # The others may have been refused because the keeper's report came first.
+            warn_of({*refused} & {job_id for job_id, _ in done})
+
+    def goodbyes(self) -> list[Call]:
+        """Return the commands that report what is done, and then give back all other jobs, also the current one."""
+        finishing = self.finishing()
+        with self._lock:
+            names, self.name, self._old_name = [self.name, self._old_name], _new_name(), None
+        leaving = [(self._jobs.leave, name, self._queue) for name in names if name is not None]
+        return leaving if finishing is None else [finishing, *leaving]
+
+    def close(self) -> None:
+        """Let the keeper's thread repeat nothing any more."""
+        self._is_closed = True
+
+    def _disarm(self) -> None:
+        self._waiting.clear()
+        self._round = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    # -- any thread
+
+    def give_back(self, of_round: object = None) -> Call | None:
+        """
+        Report what is done, and give back all but the current job. Don't wait, but return the command, if there is one.
+
+        :param of_round: do nothing if the timer with this mark no longer counts.
+        """
+        new_name = _new_name()
+        with self._lock:
+            if self._round is None or of_round not in (None, self._round):
+                return None
+            self._disarm()
+            name = self._old_name = self.name
+            self.name, done, self._done = new_name, tuple(self._done), []
+            self._reported = done
+            is_plain = not done and self._current is None
+            call = (self._jobs.leave, name, self._queue) if is_plain else (self._jobs.report, name, done, self._current)
+        self._send(call, done, leases.clock() + self._lease.total_seconds())
+        return call
+
+    def _send(self, call: Call, done: Done, until: float, is_repeated: bool = False) -> None:
+        """Send a command. During an outage, repeat it until the leases may have ended by themselves."""
+
+        def answered(refused: list[int] | None, error: Exception | None) -> None:
+            if error is None:
+                with self._lock:
+                    is_first = self._reported is done
+                    self._reported = () if is_first else self._reported
+                if is_first and refused and not is_repeated:
+                    warn_of(refused)
+            elif isinstance(error, PASSING) and not self._is_closed and leases.clock() < until:
+                self._keeper.call_later(RETRY_S, partial(self._send, call, done, until, True))
+
+        self._keeper.remote.within(GOODBYE_S)._send(call[0], call[1:], answered)
+
+
+def warn_of(ids: Iterable[int]) -> None:
+    """Log that the servers haven't accepted the finish of these jobs."""
+    for job_id in sorted(ids):
+        log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job_id)
+
+
+def _new_name() -> str:
+    return f"{leases.process_name()}/{secrets.token_hex(8)}"
