@@ -9,15 +9,15 @@ def job(payload: str) -> None:
     os.write(int(os.environ["REPORT_FD"]), b"%f\n" % time.monotonic())
 
 
-def work(kind: str, address: str) -> None:
-    """Work until killed. `kind` is txraft, or the name of a class of RQ."""
+def work(kind: str, address: str, batch: int = 1) -> None:
+    """Work until killed. `kind` is txraft, or the name of a class of RQ. `batch` is for txraft."""
     if kind == "txraft":
         from txraft.client import connect
         from txraft.parts import Coordinator
 
         with connect(Coordinator, address) as coordinator:
             job("the worker has started")
-            for each in coordinator.jobs.work():
+            for each in coordinator.jobs.work(f"batch {batch}", batch=batch):
                 with each:
                     job(each.payload)
     else:

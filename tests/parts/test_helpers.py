@@ -24,7 +24,7 @@ from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from txraft import Machine, command, serve
 from txraft.client import AsyncClient, DeferredClient, Remote, connect
 from txraft.errors import Unavailable
-from txraft.parts import JobLost, Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
+from txraft.parts import Claimed, JobLost, Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
 from txraft.parts.jobs import state, working
 from txraft.parts.locks import holding
 from txraft.server.embedding import LoopReactor
@@ -45,7 +45,15 @@ class Picky:
             raise KeyError("not this one")
 
 
+class OneAtATime(Jobs[str]):
+    @command
+    def claim(self, worker: str, lease: timedelta = SHORT, queue: str = "") -> Claimed[str] | None:
+        is_busy = any(each.running for each in self.overview()) and self.job_of(worker) is None
+        return None if is_busy else super().claim(worker, lease, queue)
+
+
 class Shop(Machine):
+    limited: OneAtATime
     picky: Jobs[Picky]
     orders: list[str]
     mails: Jobs[str]
@@ -520,6 +528,8 @@ def test_only_one_of_the_idle_workers_answers_a_put(server: Server, shop: Shop, 
 
     # So that a busy machine doesn't make the first worker look dead.
     monkeypatch.setattr(working, "TURN_S", 20)
+    # As with long jobs, for which `put` starts nothing.
+    monkeypatch.setattr(working, "SHORT", 0)
     worker, done = shop.mails.work(name), []
     with ThreadPoolExecutor(6) as pool:
         loops = [pool.submit(work) for _ in range(6)]
@@ -892,6 +902,185 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
     monkeypatch.setattr(state, "ROLL_CALL", seconds(0.05))
     shop.mails.claim("dead", queue=name)
     wait_until(lambda: name not in queues(), "the queue ends")
+
+
+# -- batches, and jobs that put starts
+
+
+@pytest.fixture
+def patient(monkeypatch) -> None:
+    """Lets all jobs count as short, and keeps a batch, however busy this host is. Leases must be `DAY`."""
+    monkeypatch.setattr(working, "PREFETCHED_S", 1000)
+
+
+DAY = timedelta(days=1)
+
+
+def fill(shop: Shop, queue: str, count: int, **options: Any) -> None:
+    for number in range(count):
+        shop.mails.put(str(number), queue=queue, **options)
+
+
+def begin_a_batch(loop: Iterator[Any]) -> None:
+    """Do jobs 0 and 1. A loop begins with one job, so jobs 1 to 4 are its first batch."""
+    for _ in range(2):
+        with next(loop):
+            pass
+
+
+def test_each_client_works_in_batches_and_reports_them_when_it_stops(run, shop, name, patient, records, monkeypatch):
+    async def work(client: Any) -> None:
+        async for job in (worker := client.part(Shop.mails).work(name, lease=DAY, batch=6)):
+            async with job:
+                seen.append(job.id)
+                if job.payload == "2":
+                    raise OSError("as planned")
+                if job.payload == "3":
+                    await client.call(Shop.sent, job.id, job.token)
+                if job.payload == "12":
+                    worker.stop()
+
+    seen, calls = [], []
+    fill(shop, name, 15, attempts=1)
+    spoil_calls(monkeypatch, calls.append)
+    run(work)
+    assert (seen, counts(shop, name), len(records)) == ([*range(seen[0], seen[0] + 13)], (2, 0, 1), 1)
+    # Batches of 1, 4, 6 and 4 jobs.
+    assert [each for each in calls if each != "jobs_of"] == [
+        *("claim_next", "claim_next", "fail", "claim_next", "claim_next", "report", "leave")
+    ]
+
+
+def test_a_slow_job_gives_its_batch_back_and_reports_what_is_done(shop: Shop, name: str, patient, records) -> None:
+    fill(shop, name, 6, attempts=1)
+    worker = shop.mails.work(name, lease=DAY, batch=64)
+    with contextlib.closing(iter(worker)) as loop:
+        with next(loop):
+            worker._loops[0]._patience_s = 1
+            worker._loops[0]._began = leases.clock() + 1000
+        with next(loop):
+            pass
+        with next(loop) as slow:
+            wait_until(lambda: counts(shop, name) == (3, 1, 0), "only the slow job runs")
+            assert shop.mails.renew(slow.id, slow.token)
+        with next(loop) as job:
+            # After a slow job, the loop takes one at a time.
+            assert (job.payload, job.attempt, counts(shop, name)) == ("3", 1, (2, 1, 0))
+    assert records == []
+
+
+@pytest.mark.parametrize("how", ["break", "exit", "ctrl-c", "sys.exit", "closed in a job"])
+def test_the_end_of_a_loop_in_a_batch_repeats_no_job_and_keeps_none(shop: Shop, name: str, patient, how: str) -> None:
+    fill(shop, name, 5, attempts=1)
+    with contextlib.closing(iter(shop.mails.work(name, lease=DAY, batch=64))) as loop:
+        begin_a_batch(loop)
+        assert counts(shop, name) == (0, 4, 0)
+        if how == "break":
+            loop.close()
+        elif how == "exit":
+            working._leave_at_exit()
+        elif how == "closed in a job":
+            with pytest.raises(Unavailable, match="closed"), next(loop):
+                loop.close()
+                assert counts(shop, name) == (2, 1, 0)
+            wait_until(lambda: counts(shop, name)[1] == 0, "a thread has finished the job")
+        else:
+            with pytest.raises((KeyboardInterrupt, SystemExit)), next(loop):
+                raise KeyboardInterrupt if how == "ctrl-c" else SystemExit
+            loop.close()
+        assert counts(shop, name) == {"sys.exit": (2, 0, 1), "closed in a job": (2, 0, 0)}.get(how, (3, 0, 0))
+
+
+@pytest.mark.parametrize("how", ["half an emoji", "large", "refused"])
+def test_a_bad_payload_in_a_batch_fails_only_its_own_job(shop, name, how, patient, records, monkeypatch) -> None:
+    monkeypatch.setattr(port, "MAX_RESULT_BYTES", 200_000)
+    good = ["a", "b", "x" * 70_000, "d", "e"]
+    for each in (*good[:3], how, *good[3:]):
+        shop.put_spoiled(name, each)
+    seen = []
+    for job in shop.picky.work(name, lease=DAY, batch=64):
+        with job:
+            seen.append(job.payload.value)
+        if len(seen) == len(good):
+            break
+    assert (seen, [each.state for each in shop.picky.listing(name)]) == (good, ["failed"])
+
+
+def test_a_subclass_that_limits_the_running_jobs_gets_each_claim(shop: Shop, name: str, patient) -> None:
+    for payload in "abc":
+        shop.limited.put(payload, queue=name)
+    with contextlib.closing(iter(shop.limited.work(name, lease=DAY, batch=64))) as loop:
+        begin_a_batch(loop)
+        assert shop.limited.totals().finished == 2
+        with next(loop):
+            pass
+        assert shop.limited.cancel(shop.limited.put("d", queue=name))
+
+
+def test_with_each_client_put_starts_the_job_and_the_watch_delivers_it(run, shop, name, patient, monkeypatch) -> None:
+    async def work(client: Any) -> None:
+        async for job in (worker := client.part(Shop.mails).work(name, lease=DAY)):
+            async with job:
+                seen.append((job.payload, job.attempt, job.is_last_attempt, job.is_held, calls.count("claim_next")))
+            if job.payload == "b":
+                worker.stop()
+            else:
+                await client.call(Shop.mails.put, "b", queue=name, attempts=1)
+
+    seen, calls = [], []
+    for module in (state, working):
+        monkeypatch.setattr(module, "FIRST_LEASE", seconds(100))
+    shop.mails.put("a", queue=name)
+    spoil_calls(monkeypatch, calls.append)
+    run(work)
+    assert (seen, counts(shop, name)) == ([("a", 1, False, True, 1), ("b", 1, True, True, 2)], (0, 0, 0))
+
+
+@pytest.mark.parametrize(("late_s", "is_held"), [(0, [True, False]), (60, [True, True])])
+def test_a_job_from_put_is_trusted_for_its_first_lease_or_claimed_if_it_is_late(
+    shop: Shop, name: str, patient, monkeypatch, late_s: float, is_held: list[bool]
+) -> None:
+    for module in (state, working):
+        monkeypatch.setattr(module, "FIRST_LEASE", seconds(100))
+    slow = SlowAnswers(monkeypatch, Jobs.put)
+    shop.mails.put("a", queue=name)
+    with contextlib.closing(iter(shop.mails.work(name, lease=DAY))) as loop:
+        with next(loop):
+            pass
+        shop.mails.put("b", queue=name)
+        slow.now = late_s
+        with next(loop) as job:
+            seen = slow.held_at(lambda: job.is_held, 88, 91)
+    assert seen == is_held
+
+
+def test_a_long_job_from_put_gets_its_whole_lease(shop: Shop, name: str, patient) -> None:
+    shop.mails.put("a", queue=name)
+    with contextlib.closing(iter(shop.mails.work(name, lease=DAY))) as loop:
+        with next(loop):
+            pass
+        shop.mails.put("b", queue=name)
+        with next(loop) as job:
+            wait_until(lambda: job._lease.until(leases.TRUSTED) > 3600, "the lease is renewed")
+
+
+@pytest.mark.parametrize("how", ["half an emoji", "refused"])
+def test_a_bad_payload_from_put_fails_its_attempt(shop: Shop, name: str, how: str, patient, records) -> None:
+    shop.put_spoiled(name, "first")
+    with contextlib.closing(iter(shop.picky.work(name, lease=DAY))) as loop:
+        with next(loop):
+            pass
+        for each in (how, "second"):
+            shop.put_spoiled(name, each)
+        with next(loop) as job:
+            pass
+    assert (job.payload.value, [each.state for each in shop.picky.listing(name)]) == ("second", ["failed"])
+
+
+def test_a_wrong_size_of_a_batch_is_named(shop: Shop) -> None:
+    for work in (shop.mails.work, shop.schedule.work):
+        with pytest.raises(ValueError, match="batch is 0; use 1 to 1000"):
+            work(batch=0)
 
 
 def test_a_schedule_gets_its_slots_from_the_leader(shop: Shop) -> None:

@@ -7,7 +7,7 @@ import gc
 import heapq
 import random
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import astuple
 from datetime import timedelta
 
@@ -306,6 +306,9 @@ def test_renewals_and_finished_jobs_leave_no_timers() -> None:
         (lambda jobs: jobs.claim(""), "worker has 0 characters"),
         (lambda jobs: jobs.renew(1, 1, timedelta.max), "lease is"),
         (lambda jobs: jobs.finish_and_claim(1, 1, "w", timedelta()), "lease is 0 seconds"),
+        (lambda jobs: jobs.claim_next("w", done=((1, 1), (1, 1)), count=0), "count is 0; use 1 to 1000"),
+        (lambda jobs: jobs.claim_next("w" * 257, done=((1, 1), (1, 1))), "worker has 257 characters"),
+        (lambda jobs: jobs.claim("w", queue="\ud83d"), "isn't valid Unicode"),
         (lambda jobs: jobs.set_limits(0), "max_jobs is 0; use 1 to"),
         (lambda jobs: jobs.set_limits(5, -1), "max_failed is -1"),
         (lambda jobs: jobs.failed(limit=10**9), "limit is 1000000000; use 0 to 1000"),
@@ -371,6 +374,162 @@ def test_a_claim_says_how_many_attempts_its_job_has() -> None:
     assert jobs.claim_next("w")[:4] == ([], 1, 3, Claimed(1, 1, "a", 1))
     assert jobs.claim_next("w", done=((1, 1),))[:4] == ([], 1, 1, Claimed(2, 2, "b", 1))
     assert [jobs.claim_next("w", done=((2, 2),))[:4] for _ in range(2)] == [([], 0, 0, None), ([2], 0, 0, None)]
+
+
+# -- batches
+
+
+def with_jobs(payloads: Iterable[object], **options: object) -> Jobs:
+    jobs = Jobs()
+    for payload in payloads:
+        jobs.put(payload, **options)
+    return jobs
+
+
+def held_by(jobs: Jobs, worker: str) -> list[object]:
+    jobs.check()
+    return [job.payload for job, _ in jobs.jobs_of(worker, count=1000)[1]]
+
+
+def test_one_command_finishes_a_batch_and_claims_the_next_one() -> None:
+    jobs = with_jobs("abcde", attempts=2)
+    jobs.put("later", delay=seconds(1))
+    assert jobs.claim_next("w", count=3) == ([], 3, 2, None, timedelta())
+    assert jobs.jobs_of("w", count=2) == (0, [(Claimed(1, 1, "a", 1), 2), (Claimed(2, 2, "b", 1), 2)], seconds(30))
+    done = (1, 1), (2, 2), (3, 3)
+    assert (jobs.claim_next("w", done=done, count=3)[:2], held_by(jobs, "w")) == (([], 2), ["d", "e"])
+    assert (jobs.totals().finished, jobs.wake_at()) == (3, seconds(1))
+    # The answer was lost.
+    assert (jobs.claim_next("w", done=done, count=3)[:2], held_by(jobs, "w")) == (([1, 2, 3], 2), ["d", "e"])
+
+
+def test_a_repeated_claim_takes_no_job_away_and_renews_them_all() -> None:
+    jobs = with_jobs("abcd")
+    jobs.claim_next("w", count=3)
+    spend(jobs, 20)
+    assert jobs.claim_next("w")[1:4] == (3, 10, Claimed(1, 1, "a", 1))
+    spend(jobs, 20)
+    assert held_by(jobs, "w") == [*"abc"]
+
+
+def test_a_lost_batch_uses_no_attempt_and_then_only_the_job_that_kills_its_worker_fails() -> None:
+    jobs = with_jobs(["a", "poison", "c"], attempts=1)
+    jobs.claim_next("dies", count=64)
+    spend(jobs, 30)
+    assert [(each.state, each.attempt) for each in jobs.listing()] == [("waiting", 0)] * 3
+    jobs.put("new")
+    seen = []
+    for worker in ("ann", "bob", "cleo"):
+        jobs.claim_next(worker, count=64)
+        seen.append(held_by(jobs, worker))
+    assert seen == [["a"], ["poison"], ["c"]]
+    assert jobs.finish(1, 4) and jobs.finish(3, 6)
+    spend(jobs, 30)
+    assert [each.payload for each in jobs.failed()] == ["poison"]
+
+
+def test_a_batch_ends_before_a_job_that_must_run_alone() -> None:
+    jobs = with_jobs("abc")
+    jobs.claim("ann")
+    jobs.claim_next("dies", count=2)
+    jobs.leave("ann")
+    spend(jobs, 30)
+    jobs.claim_next("bob", count=64)
+    assert held_by(jobs, "bob") == ["a"]
+
+
+def test_a_report_finishes_some_jobs_keeps_one_and_gives_the_others_back() -> None:
+    jobs = with_jobs("abcd", attempts=1)
+    jobs.claim_next("w", count=4)
+    assert [jobs.report("w", ((1, 1),), keep=2) for _ in range(2)] == [[], [1]]
+    assert held_by(jobs, "w") == ["b"]
+    assert [(each.payload, each.attempt) for each in jobs.listing(state="waiting")] == [("c", 0), ("d", 0)]
+
+
+@pytest.mark.parametrize(("error", "first"), [(None, "waiting"), ("unreadable", "failed")])
+def test_a_worker_that_leaves_gives_its_whole_batch_back(error: str | None, first: str) -> None:
+    jobs = with_jobs("abc", attempts=1)
+    jobs.claim_next("w", count=3)
+    jobs.leave("w", error=error)
+    assert (held_by(jobs, "w"), [each.state for each in jobs.listing()]) == ([], [first, "waiting", "waiting"])
+
+
+def test_each_job_of_a_batch_has_its_key_and_its_space_and_ends_on_its_own() -> None:
+    jobs = Jobs(max_jobs=4)
+    for key in "abcd":
+        jobs.put(key, key=key)
+    jobs.claim_next("w", count=4)
+    assert (jobs.put("again", key="d"), jobs.cancel(4)) == (4, False)
+    with pytest.raises(QueueFull):
+        jobs.put("e")
+    assert jobs.complete(1, 1) == "a" and jobs.fail(3, 3, "oops") and jobs.drop(4, force=True)
+    assert (held_by(jobs, "w"), jobs.claim("w").payload) == (["b"], "b")
+    assert jobs.claim_next("w", done=((1, 1), (2, 2), (4, 4)))[:2] == ([4], 0)
+    assert (jobs._runs, jobs.totals().finished) == ({}, 2)
+
+
+@pytest.mark.parametrize(
+    ("payloads", "count"), [(["x" * 400_000] * 4, 2), (["a", "\ud83d", "c"], 1), ([Ellipsis, "b"], 0)]
+)
+def test_the_answers_about_a_batch_stay_small_and_can_be_encoded(payloads: list[object], count: int) -> None:
+    jobs = with_jobs(payloads)
+    assert len(encode_result(signature_of(Jobs.claim_next), jobs.claim_next("w", count=64))) < 100
+    assert held_by(jobs, "w") == payloads[:count]
+
+
+# -- put starts a job
+
+
+def test_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> None:
+    jobs = Jobs()
+    jobs.claim_next("ann", seconds(1), is_watching=True)
+    jobs.claim_next("bob", is_watching=True)
+    assert (jobs.jobs_of("bob"), jobs.wake_at()) == ((None, [], timedelta()), seconds(50))
+    for payload in "abc":
+        jobs.put(payload)
+    assert jobs.jobs_of("bob") == (0, [(Claimed(1, 1, "a", 1), 10)], seconds(2))
+    assert jobs.jobs_of("ann") == (0, [(Claimed(2, 2, "b", 1), 10)], seconds(1))
+    assert jobs.renew(1, 1)
+    spend(jobs, 29)
+    assert held_by(jobs, "bob") == ["a"]
+
+
+def test_a_dead_idle_worker_holds_one_job_for_two_seconds_and_costs_it_no_attempt() -> None:
+    jobs = Jobs()
+    jobs.claim_next("dead", timedelta(days=1), is_watching=True)
+    jobs.put("a", attempts=1)
+    spend(jobs, 2)
+    jobs.put("b")
+    assert (held_by(jobs, "dead"), jobs.claim("ann")) == ([], Claimed(1, 2, "a", 1))
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        lambda jobs: jobs.claim("of 0.3"),
+        lambda jobs: jobs.claim("w"),
+        lambda jobs: jobs.leave("w"),
+        lambda jobs: (jobs.put("keeps the queue", delay=seconds(99)), spend(jobs, 60)),
+        lambda jobs: (jobs.put("comes first", delay=seconds(1)), spend(jobs, 1)),
+        lambda jobs: (jobs.claim("w", queue="q"), jobs.claim_next("w", queue="q", is_watching=True)),
+    ],
+)
+def test_put_starts_no_job_out_of_order_or_for_a_worker_that_may_not_watch(before: Callable[[Jobs], object]) -> None:
+    jobs = Jobs()
+    jobs.claim_next("w", is_watching=True)
+    before(jobs)
+    assert jobs.cancel(jobs.put("a"))
+    jobs.check()
+
+
+def test_watchers_end_with_their_queue_and_with_their_place_in_it(monkeypatch) -> None:
+    monkeypatch.setattr("txraft.parts.jobs.state.MAX_IDLE", 2)
+    jobs = Jobs()
+    for worker in "abc":
+        jobs.claim_next(worker, is_watching=True)
+    assert [*jobs._Jobs__watchers] == ["b", "c"]
+    spend(jobs, 60)
+    assert (jobs._Jobs__watchers, jobs.wake_at()) == ({}, None)
 
 
 # -- complete

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
+import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -112,6 +114,56 @@ def test_a_signal_ends_a_worker_and_leaves_no_job_running(
     assert worker.wait(DEADLINE_S) == status
     assert mails.totals().finished == finished
     assert [(each.waiting, each.running) for each in mails.overview()] == ([] if finished else [(1, 0)])
+
+
+BATCH_WORKER = """
+import os
+for job in shop.mails.work(lease=timedelta(seconds=3), batch=64):
+    with job:
+        os.write(1, f"job {job.payload}\\n".encode())
+        if job.payload == "poison":
+            os.kill(os.getpid(), signal.SIGKILL)
+        time.sleep(0.001)
+"""
+
+
+def begun(directory: pathlib.Path) -> list[str]:
+    return re.findall(r"job (\w+)$", (directory / "output").read_text(), re.MULTILINE)
+
+
+@pytest.mark.soak
+def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tmp_path: pathlib.Path) -> None:
+    def has_reached(count: int) -> bool:
+        workers[:] = [each if each.poll() is None else site.run(BATCH_WORKER) for each in workers]
+        return mails.totals().finished + mails.totals().failed >= count
+
+    site.servers[2].start(site.stack)
+    mails, payloads = site.shop.mails, [*map(str, range(300)), "poison", *map(str, range(300, 1500))]
+    for payload in payloads:
+        mails.put(payload, attempts=1 if payload == "poison" else 5)
+    workers = [site.run(BATCH_WORKER) for _ in range(2)]
+    for number, server in enumerate(site.servers):
+        wait_until(partial(has_reached, 100 + 400 * number), "more jobs are done")
+        workers[0].kill()
+        server.kill()
+        server.start(site.stack)
+    wait_until(partial(has_reached, len(payloads)), "all jobs have ended")
+    assert [each.payload for each in mails.listing()] == ["poison"]
+    assert {*begun(tmp_path)} == {*payloads}
+    assert begun(tmp_path).count("poison") in (1, 2)
+
+
+@pytest.mark.soak
+def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Site) -> None:
+    mails, worker = site.shop.mails, site.run(BATCH_WORKER.replace("seconds=3", "days=1"))
+    mails.put("first")
+    wait_until(lambda: mails.totals().finished, "the worker is idle")
+    worker.kill()
+    worker.wait()
+    mails.put("second", attempts=1)
+    assert [each.state for each in mails.listing()] == ["running"]
+    site.run(BATCH_WORKER)
+    wait_until(lambda: mails.totals().finished == 2, "another worker has done the job")
 
 
 EMBEDDED = """

@@ -40,8 +40,11 @@ from txraft.errors import JobLost, QueueFull
 from txraft.parts import changes, timers
 from txraft.parts.arguments import (
     LEASE,
+    MAX_DURATION,
     MAX_ERROR,
+    MAX_NAME,
     MAX_ROWS,
+    MIN_LEASE,
     ZERO,
     require_duration,
     require_lease,
@@ -342,9 +345,9 @@ class Jobs(Machine, Generic[T]):
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
-        if self._txraft_revision < 2 or self.__job_id_of(worker) is not None:
+        if self._txraft_revision < 2 or (worker in self._workers and self.__job_id_of(worker) is not None):
             return is_finished, self.claim(worker, lease, queue)
-        if self.__first_due(queue) in self.__singles:
+        if self.__singles and self.__first_due(queue) in self.__singles:
             self.__list_as_idle(worker, queue)
             return is_finished, None
         if (claimed := self.claim(worker, lease, queue)) is not None:
@@ -743,8 +746,11 @@ class Jobs(Machine, Generic[T]):
         if worker in queue.idle:
             self.__unlist(worker, queue)
         self._txraft_undo.item(self._workers, worker)
-        self._workers[worker] = self.__begin_attempt(name, worker, self.elapsed + lease)
-        self._tidy(name)
+        elapsed = self.elapsed
+        self._workers[worker] = self.__begin_attempt(name, worker, elapsed + lease)
+        # As in `__finish`.
+        if not queue.waiting or queue.alarm is not None or queue.waiting[0][0] > elapsed:
+            self._tidy(name)
 
     def __begin_attempt(self, name: str, worker: str, end: timedelta) -> int:
         """Give the first job of a queue a lease, and return its id. The caller adds it to the worker's jobs."""
@@ -756,11 +762,13 @@ class Jobs(Machine, Generic[T]):
             undo.fields(queue, "running")
             undo.fields(self._jobs[job_id], "attempt")
             undo.item(self._runs, job_id)
+            undo.call(timers.remove, self._ends, (end, job_id))
         queue.running += 1
         self._jobs[job_id].attempt += 1
-        self._last_token += 1
-        self._runs[job_id] = _Run(worker, self._last_token, end)
-        self.__set_timer(self._ends, job_id, None, end)
+        # An assignment would be checked, which is slow.
+        token = vars(self)["_last_token"] = self._last_token + 1
+        self._runs[job_id] = _Run(worker, token, end)
+        timers.add(self._ends, (end, job_id))
         return job_id
 
     def __start_for_watcher(self, job_id: int, name: str) -> None:
@@ -810,7 +818,9 @@ class Jobs(Machine, Generic[T]):
             self.__leave_batch(run.worker, job_id)
         else:
             self.__remove(self._workers, run.worker)
-        self.__set_timer(self._ends, job_id, run.end, None)
+        if self._txraft_undo.depth:
+            self._txraft_undo.call(timers.add, self._ends, (run.end, job_id))
+        timers.remove(self._ends, (run.end, job_id))
 
     def __leave_batch(self, worker: str, job_id: int) -> None:
         later, undo = self.__batches[worker], self._txraft_undo
@@ -827,7 +837,8 @@ class Jobs(Machine, Generic[T]):
         """Take a running job out of its queue. The caller decides what becomes of it, and of its lease."""
         job = self._jobs[job_id]
         queue = self._queues[job.queue]
-        self._txraft_undo.fields(queue, "running")
+        if self._txraft_undo.depth:
+            self._txraft_undo.fields(queue, "running")
         queue.running -= 1
         if job.key is not None:
             self.__remove(queue.keys, job.key)
@@ -837,8 +848,11 @@ class Jobs(Machine, Generic[T]):
         """Forget a running job that is done, but not its lease. Return its payload."""
         self.__take_out(job_id)
         job = self.__forget(job_id)
-        self._tidy(job.queue)
-        self._finished += 1
+        queue = self._queues[job.queue]
+        # While a job is due, the queue stays, and has no timer.
+        if not queue.waiting or queue.alarm is not None:
+            self._tidy(job.queue)
+        vars(self)["_finished"] += 1
         return job.payload
 
     def __finish_all(self, done: Iterable[tuple[int, int]]) -> list[int]:
@@ -918,7 +932,8 @@ class Jobs(Machine, Generic[T]):
     def __forget(self, job_id: int) -> _Job[T]:
         job = self._jobs[job_id]
         self.__remove(self._jobs, job_id)
-        self.__discard(self.__singles, job_id)
+        if self.__singles:
+            self.__discard(self.__singles, job_id)
         return job
 
     # -- queues and idle workers
@@ -1002,12 +1017,14 @@ class Jobs(Machine, Generic[T]):
 
     def __add(self, marked: set[int], job_id: int) -> None:
         """Add a job that isn't in the set."""
-        self._txraft_undo.call(marked.remove, job_id)
+        if self._txraft_undo.depth:
+            self._txraft_undo.call(marked.remove, job_id)
         marked.add(job_id)
 
     def __discard(self, marked: set[int], job_id: int) -> None:
         if job_id in marked:
-            self._txraft_undo.call(marked.add, job_id)
+            if self._txraft_undo.depth:
+                self._txraft_undo.call(marked.add, job_id)
             marked.remove(job_id)
 
     def __remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
@@ -1054,6 +1071,10 @@ def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:
 
 
 def _require_valid_claim(worker: str, lease: timedelta, queue: str) -> None:
+    # The usual case, without the calls.
+    is_typed = type(worker) is type(queue) is str and type(lease) is timedelta and MIN_LEASE <= lease <= MAX_DURATION
+    if is_typed and worker and len(both := worker + queue) <= MAX_NAME and both.isascii():
+        return
     require_text("worker", worker)
     require_lease(lease)
     require_text("queue", queue, may_be_empty=True)

@@ -409,8 +409,9 @@ class _Loop(Generic[T]):
         # There are several only if the cluster was restored from a backup of revision 1.
         refused = [job_id for job_id, token in done[:-1] if not await self.remote.call(jobs.finish, job_id, token)]
         if done:
-            counted, claimed = await self.remote.call(jobs.finish_and_claim, *done[-1], *arguments)
-            refused += [] if counted else [done[-1][0]]
+            last_id, last_token = done[-1]
+            counted, claimed = await self.remote.call(jobs.finish_and_claim, last_id, last_token, *arguments)
+            refused += [] if counted else [last_id]
         else:
             claimed = await self.remote.call(jobs.claim, *arguments)
         return refused, int(claimed is not None), 0, claimed, ZERO
@@ -590,7 +591,8 @@ class _Loop(Generic[T]):
 
     async def _leave_before_stop(self) -> None:
         """End the batch before the program's own server stops. After `break`, the loop ends only later."""
-        await self._say_goodbye(*self._last_words())
+        if calls := self._last_words():
+            await self._say_goodbye(*calls)
 
     def leave_at_exit(self) -> None:
         """End the batch of a loop that nothing has ended."""
@@ -607,7 +609,7 @@ class _Loop(Generic[T]):
             return [*filter(None, [self._batch.give_back()])]
         if not (self._batch.is_pending or (self._is_idle and self._is_watching)):
             return []
-        self._is_idle = False
+        self._is_idle = self._may_have_job = False
         return self._batch.goodbyes()
 
 
