@@ -1036,7 +1036,7 @@ def test_with_each_client_put_starts_the_job_and_the_watch_delivers_it(run, shop
     assert (seen, counts(shop, name)) == ([("a", 1, False, True, 1), ("b", 1, True, True, 2)], (0, 0, 0))
 
 
-@pytest.mark.parametrize(("late_s", "is_held"), [(0, [True, False]), (60, [True, True])])
+@pytest.mark.parametrize(("late_s", "is_held"), [(0, [True, False, False]), (60, [True, True, True])])
 def test_a_job_from_put_is_trusted_for_its_first_lease_or_claimed_if_it_is_late(
     shop: Shop, name: str, patient, monkeypatch, late_s: float, is_held: list[bool]
 ) -> None:
@@ -1050,7 +1050,7 @@ def test_a_job_from_put_is_trusted_for_its_first_lease_or_claimed_if_it_is_late(
         shop.mails.put("b", queue=name)
         slow.now = late_s
         with next(loop) as job:
-            seen = slow.held_at(lambda: job.is_held, 88, 91)
+            seen = slow.held_at(lambda: job.is_held, 88, 91, 1000)
     assert seen == is_held
 
 

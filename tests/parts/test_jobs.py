@@ -682,11 +682,10 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     job_id, token = rng.choice([*((each, run.token) for each, run in jobs._runs.items()), (0, 0)])
     any_id, key, delay = rng.choice([0, *jobs._jobs]), rng.choice([None, *"abcdefgh"]), seconds(rng.randrange(3) ** 5)
     done = tuple((each, run.token) for each, run in jobs._runs.items() if rng.random() < 0.3)
-    is_new = jobs._txraft_revision >= 2 and rng.random() < 0.8
     steps = [
         *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 2))] * 7,
         *[lambda: jobs.claim(worker, seconds(2), queue)] * 3,
-        *[lambda: jobs.claim_next(worker, seconds(2), queue, done, rng.choice([1, 3]) if is_new else 1, is_new)] * 3,
+        *[lambda: jobs.claim_next(worker, seconds(2), queue, done, rng.choice([1, 3]), rng.random() < 0.8)] * 3,
         lambda: jobs.report(worker, done, rng.choice([None, job_id])),
         *[lambda: jobs.fail(job_id, token, "oops")] * 2,
         lambda: rng.choice([jobs.finish, jobs.renew, jobs.complete])(job_id, token),

@@ -7,6 +7,7 @@ its event loop or its reactor meanwhile.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import logging
@@ -284,9 +285,13 @@ def starter() -> Callable[[str, Callable[[], object]], object]:
 
 
 def real_lock() -> Any:
-    """Return a lock that the keeper's thread can share with the program, also under gevent. Never block inside it."""
-    gevent = _gevent()
-    return threading.Lock() if gevent is None else gevent.monkey.get_original("_thread", "allocate_lock")()
+    """
+    Return a lock that the keeper's thread can share with the program, also under gevent. Never block inside it.
+
+    It is reentrant, since the garbage collector may end a loop in any thread, at any time.
+    """
+    # gevent replaces `threading.RLock`, but not this.
+    return _thread.RLock()
 
 
 def expect_news() -> Callable[[], object]:

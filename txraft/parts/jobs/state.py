@@ -376,6 +376,8 @@ class Jobs(Machine, Generic[T]):
         :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
         """
         require_number("count", count, 1, MAX_BATCH)
+        if self._txraft_revision < 2:
+            count, is_watching = 1, False
         refused = []
         if len(done) > 1:
             _require_valid_claim(worker, lease, queue)
