@@ -46,6 +46,7 @@ class Batch(Generic[T]):
         self._is_single = True  # Whether the servers have only one job under the name.
         self._done: list[tuple[int, int]] = []
         self._reported: Done = ()  # What the keeper has sent, until an answer confirms it.
+        self._is_reported_once = True  # False: the loop has sent them, too. So one of the two is refused.
         self._old_name: str | None = None  # The servers may still have jobs under it.
         self._timer: leases.Timer | None = None
         self._round: object = None  # Identifies the timer that counts. None: there is nothing to give back.
@@ -98,6 +99,7 @@ class Batch(Generic[T]):
         """Forget the jobs that wait, and return those to report. Call `confirm` when the servers have answered."""
         with self._lock:
             self._disarm()
+            self._is_reported_once = False
             return (*self._reported, *self._done)
 
     def finishing(self) -> Call | None:
@@ -149,7 +151,7 @@ class Batch(Generic[T]):
             self._disarm()
             name = self._old_name = self.name
             self.name, done, self._done = new_name, tuple(self._done), []
-            self._reported = done
+            self._reported, self._is_reported_once = done, True
             is_plain = not done and self._current is None
             call = (self._jobs.leave, name, self._queue) if is_plain else (self._jobs.report, name, done, self._current)
         self._send(call, done, leases.clock() + self._lease.total_seconds())
@@ -161,9 +163,10 @@ class Batch(Generic[T]):
         def answered(refused: list[int] | None, error: Exception | None) -> None:
             if error is None:
                 with self._lock:
-                    is_first = self._reported is done
-                    self._reported = () if is_first else self._reported
-                if is_first and refused and not is_repeated:
+                    is_only = self._reported is done and self._is_reported_once and not is_repeated
+                    if self._reported is done:
+                        self._reported = ()
+                if is_only and refused:
                     warn_of(refused)
             elif isinstance(error, PASSING) and not self._is_closed and leases.clock() < until:
                 self._keeper.call_later(RETRY_S, partial(self._send, call, done, until, True))

@@ -458,7 +458,9 @@ class _Loop(Generic[T]):
         self._may_have_job, self._timeouts = False, 0
 
     def _hold(self, waiting: list[Job[T]], current: Job[T] | None = None) -> None:
-        self._batch.hold(waiting, current, self._held, self._asked + self._patience_s - clock())
+        # From the answer, or a slow cluster would get each batch back at once. But nobody renews these leases.
+        renewal_s = self._asked + RENEWED * self._duration.total_seconds() - clock()
+        self._batch.hold(waiting, current, self._held, min(self._patience_s, renewal_s))
 
     # -- ending a job
 
