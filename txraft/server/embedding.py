@@ -576,7 +576,7 @@ class LoopReactor(AsyncioSelectorReactor):
         self._is_turn_due = False
         self.runUntilCurrent()
 
-    def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
         """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""
         self.loop.call_soon_threadsafe(_call_logged, partial(f, *args, **kwargs))
 
