@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, succeed
 
+from txraft.admin.answers import Called, Method, Methods, Parameter, Showing, StatePage, Watched
 from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
 from txraft.interfaces import IMachineWithParts
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
     from txraft.typed.json_state import Spend
 
     Job = Callable[[Any, Spend], bytes]
-
-Answer = dict[str, Any]
 
 INLINE_VALUES = 10_000
 """A job with more values than this is left to a child."""
@@ -84,20 +83,26 @@ class Application:
 
     # -- methods
 
-    async def methods(self) -> Answer:
-        """Return the `name`, `doc`, `version`, `parts` and `methods` of the active class. See `schema.Methods`."""
+    async def methods(self) -> Methods:
+        """Describe the active class, with its commands and queries."""
         replica = await self._replica()
         from txraft.typed.description import describe_machine
         from txraft.typed.json_schemas import Schemas
 
         about, schemas = describe_machine(replica), Schemas()
         methods = [_described(method, schemas) for method in about.methods.values()]
-        head = {name: getattr(about, name) for name in ("name", "doc", "version", "parts")}
-        return head | {"methods": methods, "$defs": schemas.components}
+        return {
+            "name": about.name,
+            "doc": about.doc,
+            "version": about.version,
+            "parts": about.parts,
+            "methods": methods,
+            "$defs": schemas.components,
+        }
 
-    async def call(self, id: str = "", **request: Any) -> Answer:
+    async def call(self, id: str = "", **request: Any) -> Called:
         """
-        Run a command at most once, or a query. Return its `result_json`. See `schema.Call` for the request.
+        Run a command at most once, or a query. See `schema.Call` for the request.
 
         Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `RaftNode.propose`.
         """
@@ -111,9 +116,9 @@ class Application:
             outcome = await (self._node.propose if method.is_command else self._node.read)(call)
         except OutcomeUnknown as error:
             raise CallUnknown(error) from None
-        return {"result_json": await self._result(method, outcome)}
+        return Called(result_json=await self._result(method, outcome))
 
-    async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Answer:
+    async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Watched:
         """
         Return a query's `result_json` and its `digest`, as soon as that differs from `seen`. Fails like `call`.
 
@@ -129,15 +134,15 @@ class Application:
         outcome = await self._node.read(call)
         if not is_news(outcome):
             if self._watches >= MAX_WATCHES:
-                return {"result_json": None, "digest": seen, "pause_ms": min(wait_ms, 1000)}
+                return Watched(result_json=None, digest=seen, pause_ms=min(wait_ms, 1000))
             self._watches += 1
             try:
                 outcome = await self._node.watches.wait_at_most(wait_ms / 1000, call, is_news)
             finally:
                 self._watches -= 1
         if outcome is None:
-            return {"result_json": None, "digest": seen, "pause_ms": 0}
-        return {"result_json": await self._result(method, outcome), "digest": _digest(outcome), "pause_ms": 0}
+            return Watched(result_json=None, digest=seen, pause_ms=0)
+        return Watched(result_json=await self._result(method, outcome), digest=_digest(outcome), pause_ms=0)
 
     async def _prepare(
         self,
@@ -189,8 +194,8 @@ class Application:
 
     # -- the state
 
-    async def page(self, path: Sequence[str] = (), offset: int = 0, count: int = 50) -> Answer:
-        """Return some items of the value at a path. See `schema.StatePage`. Also fails with `NotFound`."""
+    async def page(self, path: Sequence[str] = (), offset: int = 0, count: int = 50) -> StatePage:
+        """Return some items of the value at a path. Also fails with `NotFound`."""
 
         def job(value: Any, spend: Spend) -> bytes:
             from txraft.typed.json_state import page_of
@@ -199,7 +204,8 @@ class Application:
             page = page_of(value, offset, count, spend)
             return msgspec.json.encode(page | {"offset": offset, "index": self._node.raft.applied_index})
 
-        return dict(msgspec.json.decode(await self._look(path, job, job)))
+        found: StatePage = msgspec.json.decode(await self._look(path, job, job))
+        return found
 
     async def state(self, path: Sequence[str] = ()) -> JsonFile:
         """Return the value at a path as JSON. Also fails with `NotFound`."""
@@ -216,10 +222,10 @@ class Application:
 
         return JsonFile(await self._look(path, if_small, in_child))
 
-    def progress(self) -> Answer:
-        """Return `showing`, with the items that are `done` and their `total`, while a child writes the state."""
+    def progress(self) -> Showing | None:
+        """Return how far a child has come with writing the state, or None if no child does that."""
         written = self._written
-        return {"showing": {"done": written[0], "total": written[1]}} if written is not None and written[1] else {}
+        return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
 
     async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> bytes:
         """Return what a job makes of the value at a path. `in_child` replaces it if it is too much work."""
@@ -343,23 +349,26 @@ def _digest(outcome: bytes) -> str:
     return hashlib.blake2b(outcome, digest_size=16).hexdigest()
 
 
-def _described(method: MethodInfo, schemas: Any) -> Answer:
+def _described(method: MethodInfo, schemas: Any) -> Method:
     from txraft.typed.description import type_text
     from txraft.typed.json_values import dumps, readable
 
     parameters = [
-        {
-            "name": each.name,
-            "type": each.type_text,
-            "is_keyword": each.is_keyword,
-            "default_json": None if each.is_required else readable(dumps(each.default)),
-            "schema": schemas.parameter(each),
-        }
+        Parameter(
+            name=each.name,
+            type=each.type_text,
+            is_keyword=each.is_keyword,
+            default_json=None if each.is_required else readable(dumps(each.default)),
+            schema=schemas.parameter(each),
+        )
         for each in method.parameters
     ]
-    return {
-        **{name: getattr(method, name) for name in ("name", "part", "doc", "signature")},
-        "kind": "command" if method.is_command else "query",
-        "parameters": parameters,
-        "result_type": type_text(method.result),
-    }
+    return Method(
+        name=method.name,
+        part=method.part,
+        doc=method.doc,
+        signature=method.signature,
+        kind="command" if method.is_command else "query",
+        parameters=parameters,
+        result_type=type_text(method.result),
+    )

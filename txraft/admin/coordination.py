@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from txraft.admin import answers
 from txraft.admin.problems import BadRequest, NotFound
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
@@ -21,18 +22,17 @@ if TYPE_CHECKING:
     from txraft.admin.part_requests import PartRequests
     from txraft.typed.description import MethodInfo
 
-Answer = dict[str, Any]
+_Row = TypeVar("_Row", bound=answers.Row)
 
 MAX_ROWS = 1000
-
-MAX_SHOWN = 500
-"""The most characters that are shown of a payload."""
 
 MAX_WAITING = 100
 """The most requests that wait for a lock here. Further callers poll, so connections stay free for renewals."""
 
 MAX_MEASURED = 100
 """The most queues of a part that have metrics of their own. So many names of `once` have, too."""
+
+_CLASSES: dict[str, Literal["jobs", "locks", "schedule"]] = {"Jobs": "jobs", "Locks": "locks", "Schedule": "schedule"}
 
 
 class Coordination:
@@ -43,32 +43,42 @@ class Coordination:
 
     # -- look
 
-    async def overview(self, count: int = 50) -> Answer:
-        """Return `parts` with the kind of each, and up to `count` of `queues`, `locks`, `runs` and `schedules`."""
-        kinds = {path: kind.lower() for kind in ("Jobs", "Locks", "Schedule") for path in self._parts(kind)}
+    async def overview(self, count: int = 50) -> answers.Jobs:
+        """Return the parts, and up to `count` rows of each list."""
+        kinds = {path: kind for name, kind in _CLASSES.items() for path in self._parts(name)}
         if kinds:
             await self._node.read_many(())
-        answer: Answer = {"parts": kinds, "cut": []}
-        for name, kind, rows_of in (
-            ("queues", "Jobs", self._queues),
-            ("locks", "Locks", _locks),
-            ("runs", "Locks", _runs),
-            ("schedules", "Schedule", _schedules),
-        ):
-            rows: list[Answer] = []
-            for path, part in self._parts(kind).items():
-                rows += [{"part": path, **row} for row in rows_of(part, min(count + 1 - len(rows), MAX_ROWS))]
-            answer[name] = rows[:count]
-            answer["cut"] += [name] if len(rows) > count or len(rows) == MAX_ROWS else []
-        return answer
+        cut: list[str] = []
 
-    def _queues(self, jobs: Any, limit: int) -> list[Answer]:
+        def first_rows(name: str, kind: str, rows_of: Callable[[str, Any, int], list[_Row]]) -> list[_Row]:
+            rows: list[_Row] = []
+            for path, part in self._parts(kind).items():
+                rows += rows_of(path, part, _rows_to_ask_for(count, rows))
+            if _is_cut(count, rows):
+                cut.append(name)
+            return rows[:count]
+
+        return answers.Jobs(
+            parts=kinds,
+            cut=cut,
+            queues=first_rows("queues", "Jobs", self._queues),
+            locks=first_rows("locks", "Locks", _locks),
+            runs=first_rows("runs", "Locks", _runs),
+            schedules=first_rows("schedules", "Schedule", _schedules),
+        )
+
+    def _queues(self, path: str, jobs: Any, limit: int) -> list[answers.Queue]:
         return [
-            {
-                **_fields(queue, "name", "waiting", "ready", "running", "failed"),
-                "is_ready_capped": queue.waiting > queue.ready >= MAX_ROWS,
-                "due_s": self._from_now(queue.due),
-            }
+            answers.Queue(
+                part=path,
+                name=queue.name,
+                waiting=queue.waiting,
+                ready=queue.ready,
+                running=queue.running,
+                failed=queue.failed,
+                is_ready_capped=queue.waiting > queue.ready >= MAX_ROWS,
+                due_s=self._from_now(queue.due),
+            )
             for queue in jobs.overview(limit)
         ]
 
@@ -86,7 +96,7 @@ class Coordination:
         after: int = 0,
         count: int = 50,
         payloads: bool = False,
-    ) -> Answer:
+    ) -> answers.ListedJobs | answers.FailedJobs:
         """
         Return up to `count` `jobs`, by part and id. Failed ones are by part, queue and id.
 
@@ -94,28 +104,27 @@ class Coordination:
         :param payloads: include users' data: payloads, keys and errors.
         """
         if not self._parts("Jobs"):
-            return {"jobs": [], "is_cut": False}
-        places: Sequence[tuple[str, str | None, Any]]
+            return answers.ListedJobs(jobs=[], is_cut=False)
         if state == "failed":
-            places = await self._failing(part, queue)
-        else:
-            places = [(path, queue, jobs) for path, jobs in (await self._jobs_now(part)).items()]
-        rows: list[Answer] = []
-        for path, name, jobs in places:
-            found = _own(jobs, "listing")(name, state, min(count + 1 - len(rows), MAX_ROWS), after)
-            rows += [{"part": path, **self._job(job, payloads)} for job in found]
-            if len(rows) > count:
-                break
-        return {"jobs": rows[:count], "is_cut": len(rows) > count or len(rows) == MAX_ROWS}
+            found, is_cut = _first_jobs(await self._failing(part, queue), state, after, count)
+            return answers.FailedJobs(jobs=[_failed_job(path, job, payloads) for path, job in found], is_cut=is_cut)
+        places = [(path, queue, jobs) for path, jobs in (await self._jobs_now(part)).items()]
+        found, is_cut = _first_jobs(places, state, after, count)
+        return answers.ListedJobs(jobs=[self._job(path, job, payloads) for path, job in found], is_cut=is_cut)
 
-    def _job(self, job: Any, payloads: bool) -> Answer:
-        if job.state == "failed":
-            row = {"attempts": job.attempt, "time_s": job.time.timestamp()}
-            data = _fields(job, "payload", "error")
-        else:
-            row = {**_fields(job, "attempt", "attempts", "worker"), "due_s": self._from_now(job.due)}
-            data = _fields(job, "payload", "key")
-        return {**_fields(job, "queue", "id"), **row, **(data if payloads else {})}
+    def _job(self, path: str, job: Any, payloads: bool) -> answers.ListedJob:
+        row = answers.ListedJob(
+            part=path,
+            queue=job.queue,
+            id=job.id,
+            attempt=job.attempt,
+            attempts=job.attempts,
+            worker=job.worker,
+            due_s=self._from_now(job.due),
+        )
+        if payloads:
+            row["payload"], row["key"] = job.payload, job.key
+        return row
 
     def collect(self) -> Iterator[Metric]:
         """Called by `prometheus_client`."""
@@ -129,7 +138,7 @@ class Coordination:
         totals = CounterMetricFamily("txraft_jobs_total", "Jobs put, finished and failed.", labels=["part", "event"])
         locks = GaugeMetricFamily("txraft_locks", "Locks that are held.", labels=["part"])
         for path, jobs in self._parts("Jobs").items():
-            for row in self._queues(jobs, MAX_MEASURED):
+            for row in self._queues(path, jobs, MAX_MEASURED):
                 late.add_metric([path, row["name"]], max(0, -(row["due_s"] or 0)))
                 for state in ("waiting", "running", "failed"):
                     sizes.add_metric([path, row["name"], state], row[state])
@@ -141,21 +150,21 @@ class Coordination:
 
     # -- jobs
 
-    async def put(self, **fields: Any) -> Answer:
+    async def put(self, **fields: Any) -> answers.Queued:
         """See `PartRequests.put`."""
         return await self._requests("Jobs").put(**fields)
 
     async def cancel(
         self, ids: Sequence[int] = (), key: str | None = None, queue: str | None = None, part: str | None = None
-    ) -> Answer:
-        """Delete waiting jobs. Return their `count`, and the ids that were `skipped`."""
+    ) -> answers.Settled:
+        """Delete waiting jobs."""
         if bool(ids) == (key is not None) or (ids and queue is not None):
             raise BadRequest("send either ids, or a key; queue is only for a key")
         requests = self._requests("Jobs")
         path = requests.path_of("Jobs", part)
         if key is None:
             return await self._each(path, "cancel", ids)
-        return {"count": int(await requests.call(path, "cancel", None, key, queue or "")), "skipped": []}
+        return answers.Settled(count=int(await requests.call(path, "cancel", None, key, queue or "")), skipped=[])
 
     async def settle(
         self,
@@ -165,9 +174,9 @@ class Coordination:
         part: str | None = None,
         queue: str | None = None,
         force: bool = False,
-    ) -> Answer:
+    ) -> answers.Settled:
         """
-        Retry or drop failed jobs. Return their `count`, and the ids that were `skipped`.
+        Retry or drop failed jobs.
 
         :param action: "retry" or "drop".
         :param force: also drop jobs that wait or run.
@@ -181,16 +190,19 @@ class Coordination:
         failing = await self._failing(part, queue)
         if all:
             counts = await requests.call_each(f"{action}_all", [(path, [name]) for path, name, _ in failing])
-            return {"count": sum(counts), "skipped": []}
+            return answers.Settled(count=sum(counts), skipped=[])
         paths = [*dict.fromkeys(path for path, _, _ in failing)] if part is None else [part]
         if len(paths) > 1:
             raise BadRequest(f"{' and '.join(paths)} have failed jobs, and ids of their own; choose one with --part")
-        return await self._each(paths[0], action, ids) if paths else {"count": 0, "skipped": [*dict.fromkeys(ids)]}
+        if not paths:
+            return answers.Settled(count=0, skipped=[*dict.fromkeys(ids)])
+        return await self._each(paths[0], action, ids)
 
-    async def _each(self, path: str, command: str, ids: Sequence[int], *more: object) -> Answer:
+    async def _each(self, path: str, command: str, ids: Sequence[int], *more: object) -> answers.Settled:
         ids = [*dict.fromkeys(ids)]
         done = await self._requests("Jobs").call_each(command, [(path, [each, *more]) for each in ids])
-        return {"count": sum(done), "skipped": [each for each, is_done in zip(ids, done, strict=True) if not is_done]}
+        skipped = [each for each, is_done in zip(ids, done, strict=True) if not is_done]
+        return answers.Settled(count=sum(done), skipped=skipped)
 
     async def _failing(self, part: str | None, queue: str | None) -> list[tuple[str, str, Any]]:
         """Return path, name and part of the chosen queues that have failed jobs. None chooses all."""
@@ -210,7 +222,7 @@ class Coordination:
 
     # -- locks
 
-    async def lock(self, action: str, part: str | None = None, cluster_id: str | None = None, **fields: Any) -> Answer:
+    async def lock(self, action: str, part: str | None = None, cluster_id: str | None = None, **fields: Any) -> object:
         """
         See `PartRequests.lock`. The answer also has what the caller needs when this server fails: the members'
         `admin_addresses`, and the `cluster_id`.
@@ -222,7 +234,7 @@ class Coordination:
         answer = await self._requests("Locks").lock(action, part, **fields)
         status = self._node.status()
         addresses = [member.admin_address for member in status.members if member.admin_address]
-        return {**answer, "cluster_id": status.cluster_id, "admin_addresses": addresses}
+        return {**answer, **answers.LockAnswer(cluster_id=status.cluster_id, admin_addresses=addresses)}
 
     # -- find and call the parts
 
@@ -288,35 +300,84 @@ def _own(part: Any, name: str) -> Any:
     return getattr(base, name).__get__(part)
 
 
-def _locks(locks: Any, limit: int) -> list[Answer]:
+def _rows_to_ask_for(count: int, rows: Sequence[object]) -> int:
+    """Ask for one row more than the caller wants. If that one comes, the list is cut."""
+    return min(count + 1 - len(rows), MAX_ROWS)
+
+
+def _is_cut(count: int, rows: Sequence[object]) -> bool:
+    # A part returns at most MAX_ROWS, so it may have more.
+    return len(rows) > count or len(rows) == MAX_ROWS
+
+
+def _first_jobs(
+    places: Sequence[tuple[str, str | None, Any]], state: str, after: int, count: int
+) -> tuple[list[tuple[str, Any]], bool]:
+    """Return up to `count` jobs of these queues, each with the path of its part, and whether there may be more."""
+    rows: list[tuple[str, Any]] = []
+    for path, queue, jobs in places:
+        rows += [(path, job) for job in _own(jobs, "listing")(queue, state, _rows_to_ask_for(count, rows), after)]
+        if len(rows) > count:
+            break
+    return rows[:count], _is_cut(count, rows)
+
+
+def _failed_job(path: str, job: Any, payloads: bool) -> answers.FailedJob:
+    row = answers.FailedJob(part=path, queue=job.queue, id=job.id, attempts=job.attempt, time_s=job.time.timestamp())
+    if payloads:
+        row["payload"], row["error"] = job.payload, job.error
+    return row
+
+
+def _locks(path: str, locks: Any, limit: int) -> list[answers.Lock]:
     return [
-        {
-            **_fields(lock, "name", "count", "held", "waiting"),
-            "holders": [{**_fields(each, "owner", "token"), "since_s": _seconds(each.since)} for each in lock.holders],
-        }
+        answers.Lock(
+            part=path,
+            name=lock.name,
+            count=lock.count,
+            held=lock.held,
+            waiting=lock.waiting,
+            holders=[
+                answers.Holder(owner=each.owner, token=each.token, since_s=_seconds(each.since))
+                for each in lock.holders
+            ],
+        )
         for lock in locks.overview(limit)
     ]
 
 
-def _runs(locks: Any, limit: int) -> list[Answer]:
+def _runs(path: str, locks: Any, limit: int) -> list[answers.Run]:
     return [
-        {
-            **_fields(run, "name", "owner", "status"),
-            "period_s": run.period.total_seconds(),
-            **{f"{name}_s": _seconds(getattr(run, name)) for name in ("started", "ended", "succeeded")},
-            "is_running": run.ended is None and any(each.owner == run.owner for each in locks.holders(run.name)),
-        }
+        answers.Run(
+            part=path,
+            name=run.name,
+            owner=run.owner,
+            status=run.status,
+            period_s=run.period.total_seconds(),
+            started_s=run.started.timestamp(),
+            ended_s=_seconds(run.ended),
+            succeeded_s=_seconds(run.succeeded),
+            is_running=run.ended is None and any(each.owner == run.owner for each in locks.holders(run.name)),
+        )
         for run in _own(locks, "last_runs")(limit)
     ]
 
 
-def _schedules(schedule: Any, limit: int) -> list[Answer]:
+def _schedules(path: str, schedule: Any, limit: int) -> list[answers.Schedule]:
     return [
-        {
-            **_fields(each, "name", "cron", "zone", "missed", "queue", "problem", "dropped", "skipped"),
-            "every_s": each.every and each.every.total_seconds(),
-            "next_s": _seconds(each.next),
-        }
+        answers.Schedule(
+            part=path,
+            name=each.name,
+            cron=each.cron,
+            zone=each.zone,
+            missed=each.missed,
+            queue=each.queue,
+            problem=each.problem,
+            dropped=each.dropped,
+            skipped=each.skipped,
+            every_s=each.every and each.every.total_seconds(),
+            next_s=_seconds(each.next),
+        )
         for each in schedule.overview(limit)
     ]
 
@@ -332,19 +393,15 @@ def _run_metrics(parts: dict[str, Any]) -> list[Metric]:
     duration = gauge("duration_seconds", "How long the last run took. Missing until it has ended.")
     status = gauge("exit_status", "The exit status of the last run. Missing until it has ended.")
     for path, part in parts.items():
-        for run in _runs(part, MAX_MEASURED):
+        for run in _runs(path, part, MAX_MEASURED):
             labels = [path, run["name"]]
             # With the process id, each run would begin a new series.
             started.add_metric([*labels, run["owner"].partition(":")[0]], run["started_s"])
             succeeded.add_metric(labels, run["succeeded_s"] or 0)
-            if run["ended_s"] is not None:
+            if run["ended_s"] is not None and run["status"] is not None:
                 duration.add_metric(labels, run["ended_s"] - run["started_s"])
                 status.add_metric(labels, run["status"])
     return [started, succeeded, duration, status]
-
-
-def _fields(record: object, *names: str) -> Answer:
-    return {name: getattr(record, name) for name in names}
 
 
 def _seconds(time: datetime | None) -> float | None:

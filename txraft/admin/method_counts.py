@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from txraft.admin.answers import MethodCount
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-_METRICS = {
+_METRICS: dict[Literal["calls", "errors", "seconds"], str] = {
     "calls": "Runs of a method on this server. Every server runs every command, also in a replay.",
     "errors": "Runs of a method that raised an exception.",
     "seconds": "The time of a method's runs. It is sampled above 1,000 runs a second.",
@@ -24,11 +25,14 @@ class MethodCounts:
     def __init__(self, node: RaftNode) -> None:
         self._node = node
 
-    def rows(self) -> list[dict[str, Any]]:
-        """Return `name`, `kind`, `calls`, `errors` and `seconds` of each active method. Empty: no typed machine."""
+    def rows(self) -> list[MethodCount]:
+        """Return the counts of each active method. Empty if the machine isn't a typed one."""
         machine: Any = self._node.machine
         counts = getattr(machine, "counts", {}) if IMachineWithParts.providedBy(machine) else {}
-        return [{key: getattr(each, key) for key in ("name", "kind", *_METRICS)} for each in counts.values()]
+        return [
+            MethodCount(name=each.name, kind=each.kind, calls=each.calls, errors=each.errors, seconds=each.seconds)
+            for each in counts.values()
+        ]
 
     def collect(self) -> Iterator[Metric]:
         """Called by `prometheus_client`."""

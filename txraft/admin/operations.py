@@ -1,7 +1,8 @@
 """
 Everything that operators can do with a running server. The HTTP API and the manhole only call these methods.
 
-Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.problems` lists the exceptions.
+Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.answers` describes their fields, and
+`txraft.admin.problems` lists the exceptions.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
 from twisted.python.failure import Failure
 
+from txraft.admin import answers
 from txraft.admin.application import Application
 from txraft.admin.coordination import Coordination
 from txraft.admin.entries import call_in, without_secrets
@@ -30,7 +32,7 @@ from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stoppe
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
-from txraft.node import MemberStatus, RaftNode
+from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.snapshots.forking import IForker
@@ -49,6 +51,16 @@ MAX_PAGE = 1000
 
 MAX_PAYLOAD_BYTES = 4096
 """The most bytes that are shown of one entry."""
+
+
+def as_answer(fields: Mapping[str, object]) -> Answer:
+    """Return an answer in which dicts have replaced the records, such as a `MemberStatus`."""
+
+    def plain(value: Any) -> object:
+        # Not `msgspec.to_builtins`, which changes the order of a record's fields.
+        return attrs.asdict(value) if attrs.has(type(value)) else value
+
+    return {name: [*map(plain, each)] if isinstance(each, list) else plain(each) for name, each in fields.items()}
 
 
 def _cannot_probe(server_id: str, address: str) -> Deferred[str]:
@@ -115,7 +127,7 @@ class Operations:
         return metrics
 
     def status(self) -> Answer:
-        """Return the fields of `NodeStatus`, `verdict`, `incarnation`, `uptime_s` and `refused_names`."""
+        """Return `answers.Status`: the fields of `NodeStatus`, and a few more."""
         status = attrs.asdict(self.node.status())
         uptime_s = self._seconds() - self._began
         return status | {
@@ -133,28 +145,27 @@ class Operations:
         return attrs.asdict(self.health.look())
 
     def recent(self) -> Answer:
-        """Return the `samples` and `events` of `History`, and `now_s`, this server's time in seconds since 1970."""
-        return {
-            "now_s": time.time(),
-            "samples": [attrs.asdict(sample, recurse=False) for sample in self.history.samples],
-            "events": [attrs.asdict(event, recurse=False) for event in self.history.events],
-        }
+        """Return `answers.History`. Its `now_s` is this server's time in seconds since 1970."""
+        history = self.history
+        return as_answer(answers.History(now_s=time.time(), samples=[*history.samples], events=[*history.events]))
 
     def members(self) -> list[Answer]:
-        """
-        Return the members, as this server knows them. Empty if this server isn't part of a cluster.
+        """Return an `answers.Member` for each member that this server knows. Empty if it isn't part of a cluster."""
+        return [*map(attrs.asdict, self.members_in(self.node.status()))]
 
-        Each has the fields of `MemberStatus`, `is_leader` and `is_silent`. `is_silent` is true if the leader hasn't
-        heard from the member for an election timeout. On other servers, it is always false.
-        """
-        status = self.node.status()
+    def members_in(self, status: NodeStatus) -> list[answers.Member]:
+        """Return the members of a status, with what the API adds to each."""
         return [
-            attrs.asdict(member)
-            | {"is_leader": member.server_id == status.leader_id, "is_silent": self._is_silent(member)}
+            answers.Member(
+                **attrs.asdict(member),
+                is_leader=member.server_id == status.leader_id,
+                is_silent=self._is_silent(member),
+            )
             for member in status.members
         ]
 
     def _is_silent(self, member: MemberStatus) -> bool:
+        """Return whether this server leads, and hasn't heard from the member for an election timeout."""
         role = self.node.raft.role if self.node.raft is not None else None
         return isinstance(role, Leader) and member.server_id in role.progress and role.is_silent(member.server_id)
 
@@ -169,31 +180,24 @@ class Operations:
         return [*self.node.status().waiting_for, *self._warnings()]
 
     def progress(self) -> Answer:
-        """
-        Return the progress of a pending change. Only the leader has any.
-
-        - `catching_up`: new servers, as `CatchingUp`;
-        - `snapshots`: snapshots that this server is sending, as `TransferStatus`;
-        - `hand_over_to`: the id of the next leader during a transfer, else None;
-        - `showing`: see `Application.progress`.
-        """
+        """Return `answers.Progress` for a pending change. Only the leader has any."""
         status = self.node.status()
-        sent = [transfer for transfer in status.snapshots.transfers if transfer.direction == "to"]
-        return {
-            "leader_id": status.leader_id,
-            "catching_up": [attrs.asdict(server) for server in status.catching_up],
-            "snapshots": [attrs.asdict(transfer) for transfer in sent],
-            "hand_over_to": status.transfer_to,
-            **self.application.progress(),
-        }
+        progress = answers.Progress(
+            leader_id=status.leader_id,
+            catching_up=[*status.catching_up],
+            snapshots=[transfer for transfer in status.snapshots.transfers if transfer.direction == "to"],
+            hand_over_to=status.transfer_to,
+        )
+        if showing := self.application.progress():
+            progress["showing"] = showing
+        return as_answer(progress)
 
     def log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Answer:
         """
-        Return up to `count` entries from index `first` on, or the last ones if `first` is None.
+        Return `answers.Log` with up to `count` entries from index `first` on, or the last ones if `first` is None.
 
-        Each has `index`, `term`, `kind`, `time_ms` and `bytes`. With `payloads`, each also has `payload`: the first
-        `MAX_PAYLOAD_BYTES` of the data as text, with backslash escapes for bytes that aren't UTF-8. A command of a
-        typed machine then also has `call`, such as `deposit("ann", 20)`.
+        With `payloads`, each entry has the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes for
+        bytes that aren't UTF-8.
 
         :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
         :raises Stopped: the server hasn't started.
@@ -211,13 +215,14 @@ class Operations:
             for run in runs
             for index, command in enumerate(run.commands, run.first_index)
         ]
-        return {
-            "first_index": log.first_index,
-            "last_index": log.last_index,
-            "commit_index": raft.commit_index,
-            "applied_index": raft.applied_index,
-            "entries": entries,
-        }
+        page = answers.Log(
+            first_index=log.first_index,
+            last_index=log.last_index,
+            commit_index=raft.commit_index,
+            applied_index=raft.applied_index,
+            entries=entries,
+        )
+        return as_answer(page)
 
     # -- change
 
@@ -231,8 +236,8 @@ class Operations:
         dry_run: bool = False,
     ) -> Deferred[Answer]:
         """
-        Change the members. Fires with `leader_id`, `members` and `notes` once the change is committed. The notes are
-        sentences about parts of the change that were already so.
+        Change the members. Fires with `answers.Changed` once the change is committed. Its notes are sentences
+        about parts of the change that were already so.
 
         Servers are `host:port`; a host alone gets the port of this server. Fails like `RaftNode.change_membership`, or
         with `BadRequest`.
@@ -242,7 +247,7 @@ class Operations:
         :param learners: servers that become learners, which have no vote.
         :param replace: new servers by the old server that each one replaces. They get the role of the old one.
         :param move: new addresses by member. Members keep their role and data.
-        :param dry_run: change nothing, and fire with the plan. `_plan` describes its fields.
+        :param dry_run: change nothing, and fire with `answers.Plan`.
         """
         change = maybeDeferred(self._read_change, add, remove, learners, replace or {}, move or {})
         return change.addCallback(self._plan if dry_run else self._change)
@@ -263,10 +268,7 @@ class Operations:
 
     def snapshot(self) -> Deferred[Answer]:
         """
-        Take a snapshot on this server now. Fires once it is on disk.
-
-        The answer has `last_index`, `bytes`, the `seconds` that it took, and `stall_s`, the longest time for which the
-        server did nothing else. The last two are None if the newest snapshot was already up to date.
+        Take a snapshot on this server now. Fires with `answers.Snapshot` once it is on disk.
 
         Fails like `RaftNode.take_snapshot`, but with `SnapshotRefused` for a `StorageError`: the server goes on.
         """
@@ -274,27 +276,26 @@ class Operations:
         return self.node.take_snapshot().addCallbacks(self._snapshot, _no_snapshot, (before,))
 
     def check(self) -> Deferred[Answer]:
-        """
-        Compare the replicas now. Fires with the `comparison` as in `status`, and `alarms`, a sentence for each
-        difference. Fails like `Replicas.check`.
-        """
+        """Compare the replicas now. Fires with `answers.Compared`. Fails like `Replicas.check`."""
         return self.node.replicas.check().addCallback(_compared)
 
     def rebuild(self, server: str, keep: bool = False, force: bool = False) -> Deferred[Answer]:
         """Begin a rebuild. Fires with the `index` of its entry. See `Replicas.rebuild`; `status` shows the progress."""
         begun = maybeDeferred(self.server_id, server).addCallback(self.node.replicas.rebuild, keep, force)
-        return begun.addCallback(lambda index: {"index": index})
+        return begun.addCallback(lambda index: as_answer(answers.Rebuilding(index=index)))
 
     def migrate(self) -> Deferred[Answer]:
         """Let a failed migration be tried again. Fires with its name in `migration`. Fails like `Migrations.retry`."""
-        return maybeDeferred(self.node.migrations.retry).addCallback(lambda title: {"migration": title})
+        begun = maybeDeferred(self.node.migrations.retry)
+        return begun.addCallback(lambda title: as_answer(answers.Migrating(migration=title)))
 
     def read_index(self) -> Deferred[Answer]:
         """
         Fires with an `index`. The entries up to it include every write that was acknowledged before the call. Fails
         like `RaftNode.read`, with `NotLeader` on other servers than the leader.
         """
-        return self.node.read_many((), forward=False).addCallback(lambda _: {"index": self._raft().applied_index})
+        confirmed = self.node.read_many((), forward=False)
+        return confirmed.addCallback(lambda _: as_answer(answers.ReadIndex(index=self._raft().applied_index)))
 
     def backup(self, at_least: int | None = None) -> Deferred[HeldSnapshot]:
         """
@@ -321,8 +322,7 @@ class Operations:
 
     def users(self) -> Deferred[Answer]:
         """
-        Fires with the `users` of the cluster. Each has `name`, `has_password`, `may_write` and `prefix`. A user that is
-        denied scripts also has `may_run_scripts`, which is false.
+        Fires with `answers.Users`.
 
         Fails with `NotLeader` if this server belongs to no cluster, or can't catch up after its start.
         """
@@ -332,18 +332,7 @@ class Operations:
         return caught_up.addCallback(lambda _: self._users())
 
     def _users(self) -> Answer:
-        return {
-            "users": [
-                {
-                    "name": user.name,
-                    "has_password": bool(user.password),
-                    "may_write": user.may_write,
-                    "prefix": _text(user.prefix),
-                    **({} if user.may_run_scripts else {"may_run_scripts": False}),
-                }
-                for user in self.node.sessions.users
-            ]
-        }
+        return as_answer(answers.Users(users=[*map(_user, self.node.sessions.users)]))
 
     def add_user(
         self, name: str, password: str, may_write: bool = True, prefix: str = "", may_run_scripts: bool = True
@@ -402,13 +391,11 @@ class Operations:
 
     def _snapshot(self, snapshot: Snapshot, taken_before: int) -> Answer:
         taking = self.node.status().snapshots.taking
-        is_new = taking.taken > taken_before
-        return {
-            "last_index": snapshot.meta.last_index,
-            "bytes": snapshot.size,
-            "seconds": taking.seconds if is_new else None,
-            "stall_s": taking.stall_s if is_new else None,
-        }
+        seconds, stall_s = (taking.seconds, taking.stall_s) if taking.taken > taken_before else (None, None)
+        taken = answers.Snapshot(
+            last_index=snapshot.meta.last_index, bytes=snapshot.size, seconds=seconds, stall_s=stall_s
+        )
+        return as_answer(taken)
 
     def _change(self, change: Change) -> Deferred[Answer]:
         raft = self.node.raft
@@ -430,19 +417,10 @@ class Operations:
         return self.node.transfer_leadership(server_id).addCallback(lambda _: self._changed(notes))
 
     def _changed(self, notes: list[str]) -> Answer:
-        return {"leader_id": self.node.status().leader_id, "members": self.members(), "notes": notes}
+        status = self.node.status()
+        return as_answer(answers.Changed(leader_id=status.leader_id, members=self.members_in(status), notes=notes))
 
     def _plan(self, change: Change) -> Deferred[Answer]:
-        """
-        Fires with
-
-        - `before` and `after`: `voters`, `learners`, `quorum`, and the number of `failures_survived`;
-        - `servers`: new servers and those with a new address. Each has `server_id`, `is_reachable` from here, and the
-          reason in `detail`;
-        - `refusal`: why the change would be refused now, or None;
-        - `is_quorum_left`: true if enough voters would answer after the change;
-        - `notes`: sentences with warnings.
-        """
         return self.node.change_membership(change, dry_run=True).addCallback(self._probe_new_servers)
 
     def _probe_new_servers(self, plan: ChangePlan) -> Deferred[Answer]:
@@ -455,17 +433,18 @@ class Operations:
             unreachable = {server_id for server_id, detail in details.items() if detail != "reachable"}
             absent = (self._absent() - {*details}) | unreachable
             missing = [server_id for server_id in plan.after.voters if server_id in absent]
-            return {
-                "before": attrs.asdict(plan.before),
-                "after": attrs.asdict(plan.after),
-                "servers": [
-                    {"server_id": server_id, "is_reachable": detail == "reachable", "detail": detail}
+            planned = answers.Plan(
+                before=plan.before,
+                after=plan.after,
+                servers=[
+                    answers.PlannedServer(server_id=server_id, is_reachable=server_id not in unreachable, detail=detail)
                     for server_id, detail in details.items()
                 ],
-                "refusal": plan.refusal or None,
-                "is_quorum_left": len(plan.after.voters) - len(missing) >= plan.after.quorum,
-                "notes": _notes(plan, missing),
-            }
+                refusal=plan.refusal or None,
+                is_quorum_left=len(plan.after.voters) - len(missing) >= plan.after.quorum,
+                notes=_notes(plan, missing),
+            )
+            return as_answer(planned)
 
         return gatherResults([self._probe(*unproven) for unproven in plan.unproven.items()]).addCallback(answer)
 
@@ -521,7 +500,7 @@ class Operations:
 
 
 def _compared(comparison: ComparisonStatus) -> Answer:
-    return {"comparison": attrs.asdict(comparison), "alarms": alarm_of(comparison)}
+    return as_answer(answers.Compared(comparison=comparison, alarms=alarm_of(comparison)))
 
 
 def _no_snapshot(failure: Failure) -> NoReturn:
@@ -529,13 +508,22 @@ def _no_snapshot(failure: Failure) -> NoReturn:
     raise SnapshotRefused(f"the snapshot could not be saved: {failure.value}")
 
 
-def _entry(index: int, term: int, kind: EntryKind, time_ms: int, command: bytes, payloads: bool) -> Answer:
-    entry = {"index": index, "term": term, "kind": kind.name.lower(), "time_ms": time_ms, "bytes": len(command)}
+def _entry(index: int, term: int, kind: EntryKind, time_ms: int, command: bytes, payloads: bool) -> answers.Entry:
+    entry = answers.Entry(index=index, term=term, kind=kind.name.lower(), time_ms=time_ms, bytes=len(command))
     if payloads:
         entry["payload"] = _text(without_secrets(kind, command)[:MAX_PAYLOAD_BYTES])
         if call := call_in(kind, command):
             entry["call"] = call
     return entry
+
+
+def _user(user: User) -> answers.User:
+    shown = answers.User(
+        name=user.name, has_password=bool(user.password), may_write=user.may_write, prefix=_text(user.prefix)
+    )
+    if not user.may_run_scripts:
+        shown["may_run_scripts"] = False
+    return shown
 
 
 def _text(value: object) -> str:

@@ -8,7 +8,7 @@ The same code runs in two places. Behind the admin port, a server runs it for ra
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import inspect as kinds
 
@@ -18,6 +18,10 @@ from txraft.typed.description import MethodInfo
 from txraft.typed.json_calls import MethodRaised, WrongArguments, arguments_from_texts, call_from_json, result_as_json
 from txraft.typed.json_values import loads
 from txraft.typed.parts import full_name
+
+if TYPE_CHECKING:
+    # That module imports the node, which raftctl doesn't need.
+    from txraft.admin.answers import Grant, Period, Queued, Renewal
 
 Answer = dict[str, Any]
 
@@ -59,9 +63,9 @@ class PartRequests:
 
     # -- jobs
 
-    async def put(self, payload: str, part: str | None = None, **options: Any) -> Answer:
+    async def put(self, payload: str, part: str | None = None, **options: Any) -> Queued:
         """
-        Queue a job. Return its `id`, and the `part`.
+        Queue a job.
 
         :param payload: as a person types it: JSON, or a plain text.
         :param options: those of `Jobs.put`, but with `delay_ms` and `backoff_ms`.
@@ -80,7 +84,7 @@ class PartRequests:
         answer: Answer = await getattr(self, f"_{action}")(self.path_of("Locks", part), **fields)
         return answer
 
-    async def _acquire(self, path: str, name: str, claim: str, lease_ms: int, owner: str, wait_ms: int) -> Answer:
+    async def _acquire(self, path: str, name: str, claim: str, lease_ms: int, owner: str, wait_ms: int) -> Grant:
         """After a wait, the caller must ask again. So a caller that has died meanwhile gets no whole lease."""
         token = await self.call(path, "acquire", name, claim, lease_ms / 1000, owner, 1, wait_ms > 0)
         if token is not None:
@@ -94,7 +98,7 @@ class PartRequests:
             wait_ms = 0
         return {"token": None, "owner": holder, "pause_ms": min(wait_ms, 1000)}
 
-    async def _renew(self, path: str, name: str, token: int, lease_ms: int) -> Answer:
+    async def _renew(self, path: str, name: str, token: int, lease_ms: int) -> Renewal:
         return {"is_held": await self.call(path, "renew", name, token, lease_ms / 1000)}
 
     async def _release(self, path: str, name: str, claim: str) -> Answer:
@@ -103,7 +107,7 @@ class PartRequests:
 
     async def _once(
         self, path: str, name: str, claim: str, period_ms: int, owner: str = "", after_failure: bool = False
-    ) -> Answer:
+    ) -> Period:
         """:param after_failure: ask for the turn only if the last run has failed. Say whether that may still happen."""
         # Also if a subclass has overridden `once` as it was in release 0.3, or has used the new name.
         if not (self._has(path, "once", 3, "owner") and self._has(path, "finish_once", 3, "give_back")):
@@ -112,11 +116,11 @@ class PartRequests:
         # The caller's own run has begun if it repeats this request.
         may_ask = before is None or before["status"] or before["owner"] == owner
         is_turn = bool(may_ask and await self.call(path, "once", name, period_ms / 1000, claim, owner))
-        answer = {"is_turn": is_turn, "is_recorded": True}
+        answer: Period = {"is_turn": is_turn, "is_recorded": True}
         if after_failure and not is_turn:
             run = await self.call(path, "last_run", name)
-            is_pending = run is not None and (run["status"] is None or run != before)
-            answer |= {"is_pending": is_pending, "is_held": await self.call(path, "owner", name) is not None}
+            answer["is_pending"] = run is not None and (run["status"] is None or run != before)
+            answer["is_held"] = await self.call(path, "owner", name) is not None
         return answer
 
     async def _finish(self, path: str, name: str, claim: str, status: int, give_back: bool = False) -> Answer:

@@ -10,12 +10,11 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
 from txraft.errors import DatabaseError, OutcomeUnknown
 from txraft.interfaces import IMachineWithParts
 from txraft.node import RaftNode
-
-Answer = dict[str, Any]
 
 
 class Sql:
@@ -28,10 +27,10 @@ class Sql:
     def __init__(self, node: RaftNode) -> None:
         self._node = node
 
-    async def tables(self) -> Answer:
-        """Return the `tables` and views, and the database's `part`, which is None if there is no database."""
+    async def tables(self) -> SqlTables:
+        """Return the tables and views. There are none if the machine has no database."""
         if not IMachineWithParts.providedBy(self._node.machine):
-            return {"part": None, "tables": []}
+            return SqlTables(part=None, tables=[])
         await self._node.read_many(())
         from txraft.parts.database import operators
 
@@ -40,24 +39,24 @@ class Sql:
         with _refusing():
             found = operators.tables(machine) if path is not None else []
         rows = [
-            {"name": each.name, "type": each.kind, "columns": each.columns, "rows": each.rows, "sql": each.sql}
+            SqlTable(name=each.name, type=each.kind, columns=each.columns, rows=each.rows, sql=each.sql)
             for each in found
         ]
-        return {"part": path, "tables": rows}
+        return SqlTables(part=path, tables=rows)
 
-    async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> Answer:
-        """Return the `columns` and up to `count` rows of a statement that only reads. See `schema.SqlRows`."""
+    async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> SqlRows:
+        """Return up to `count` rows of a statement that only reads."""
         machine = await self._machine()
         from txraft.parts.database import operators
         from txraft.typed.json_values import dumps
 
         with _refusing():
             found = operators.select(machine, sql, tuple(parameters), count)
-        return {"columns": found.columns, "rows_json": dumps(found.rows).decode(), "is_cut": found.is_cut}
+        return SqlRows(columns=found.columns, rows_json=dumps(found.rows).decode(), is_cut=found.is_cut)
 
-    async def write(self, sql: str) -> Answer:
+    async def write(self, sql: str) -> SqlWritten:
         """
-        Run an INSERT, UPDATE or DELETE on all servers, at most once. Return how many rows it has `changed`.
+        Run an INSERT, UPDATE or DELETE on all servers, at most once.
 
         Also fails with `CallUnknown`, and like `RaftNode.propose`.
         """
@@ -69,7 +68,7 @@ class Sql:
                 outcome: Any = await self._node.propose(operators.repair_entry(machine, sql))
             except OutcomeUnknown as error:
                 raise CallUnknown(error) from None
-            return {"changed": operators.repaired(outcome)}
+            return SqlWritten(changed=operators.repaired(outcome))
 
     async def _machine(self) -> object:
         """Return the machine, once it has every acknowledged write. Use it before the next `await`."""

@@ -1,20 +1,23 @@
 """
 The JSON API under `/v1`.
 
-`ROUTES` is the table of everything that the API can do. It decides which requests are valid, how they are carried out,
+`ROUTES` is the table of everything that the API can do. It decides which requests are valid, how they are executed,
 and what the OpenAPI document says.
 """
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, is_typeddict
 
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.web.http import Request
 
+from txraft.admin import answers
 from txraft.admin.http import FILE_TYPE, schema
 from txraft.admin.http.endpoints import (
     AnyResponse,
@@ -27,7 +30,7 @@ from txraft.admin.http.endpoints import (
     read_query,
     visible_to,
 )
-from txraft.admin.operations import Operations
+from txraft.admin.operations import Operations, as_answer
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.health import ClusterHealth
 from txraft.node.snapshots.keeper import HeldSnapshot
@@ -41,8 +44,8 @@ class Route:
     One method at one path.
 
     `handle` gets the checked query parameters and body fields. It returns a value, or a Deferred of one. `respond`
-    turns the value into a response. The types are those of `txraft.admin.http.schema`: `answer` describes the value,
-    and is None if the response is a file. `body` is None for GET.
+    turns the value into a response. `answer` is the value's type in `txraft.admin.answers`, or None if the response is
+    a file. `body` and `parameters` are types of `txraft.admin.http.schema`. `body` is None for GET.
     """
 
     path: str
@@ -61,11 +64,12 @@ class Route:
 
 def _members(operations: Operations, _: dict[str, Any]) -> object:
     status = operations.node.status()
-    return {"leader_id": status.leader_id, "members": operations.members(), "machine": attrs.asdict(status.machine)}
+    members = operations.members_in(status)
+    return as_answer(answers.Members(leader_id=status.leader_id, members=members, machine=status.machine))
 
 
 def _why(operations: Operations, _: dict[str, Any]) -> object:
-    return {"server_id": operations.node.settings.server_id, "waiting_for": operations.why()}
+    return answers.Why(server_id=operations.node.settings.server_id, waiting_for=operations.why())
 
 
 def _add(operations: Operations, body: dict[str, Any]) -> object:
@@ -85,7 +89,7 @@ _CHANGE = (
 _ANYWHERE = " Any server can do this, and the request may be repeated."
 
 ROUTES = (
-    Route("/v1/status", "status", "Show what this server is doing.", schema.Status, lambda ops, _: ops.status()),
+    Route("/v1/status", "status", "Show what this server is doing.", answers.Status, lambda ops, _: ops.status()),
     Route(
         "/v1/health",
         "health",
@@ -97,28 +101,28 @@ ROUTES = (
         "/v1/history",
         "history",
         "Return the cluster's load in the last five minutes, and the last events that this server has noticed.",
-        schema.History,
+        answers.History,
         lambda ops, _: ops.recent(),
     ),
     Route(
         "/v1/members",
         "members",
         "List the members of the cluster, as this server knows them.",
-        schema.Members,
+        answers.Members,
         _members,
     ),
     Route(
         "/v1/why",
         "why",
         "List what this server is waiting for, one sentence for each reason.",
-        schema.Why,
+        answers.Why,
         _why,
     ),
     Route(
         "/v1/log",
         "log",
         "Return a page of this server's log.",
-        schema.Log,
+        answers.Log,
         lambda ops, query: ops.log(**query),
         parameters=schema.LogPage,
     ),
@@ -126,7 +130,7 @@ ROUTES = (
         "/v1/progress",
         "progress",
         "Show the progress of the change that this leader is making.",
-        schema.Progress,
+        answers.Progress,
         lambda ops, _: ops.progress(),
     ),
     Route(
@@ -134,7 +138,7 @@ ROUTES = (
         "add",
         "Add voters or learners. Learners receive the log, but have no vote. This also turns learners into voters, and "
         "voters into learners." + _CHANGE,
-        schema.Changed,
+        answers.Changed,
         _add,
         schema.Add,
     ),
@@ -142,7 +146,7 @@ ROUTES = (
         "/v1/members/remove",
         "remove",
         "Remove servers from the cluster." + _CHANGE,
-        schema.Changed,
+        answers.Changed,
         lambda ops, body: ops.change(remove=body["servers"]),
         schema.Remove,
     ),
@@ -150,7 +154,7 @@ ROUTES = (
         "/v1/members/replace",
         "replace",
         "Replace servers with new ones, in one change." + _CHANGE,
-        schema.Changed,
+        answers.Changed,
         lambda ops, body: ops.change(replace=body["servers"]),
         schema.Replace,
     ),
@@ -159,7 +163,7 @@ ROUTES = (
         "move",
         "Tell the cluster the new addresses of members that have moved with their data. They keep their ids and roles."
         + _CHANGE,
-        schema.Changed,
+        answers.Changed,
         lambda ops, body: ops.change(move=body["servers"]),
         schema.Move,
     ),
@@ -167,7 +171,7 @@ ROUTES = (
         "/v1/members/plan",
         "plan",
         "Dry run of a change: show its result, and whether the leader can reach the new servers. Changes nothing.",
-        schema.Plan,
+        answers.Plan,
         lambda ops, body: ops.change(**body, dry_run=True),
         schema.DryRun,
     ),
@@ -175,7 +179,7 @@ ROUTES = (
         "/v1/bootstrap",
         "bootstrap",
         "Begin a new, empty cluster without the servers of `servers` that are missing. Refused if one has data.",
-        schema.Changed,
+        answers.Changed,
         lambda ops, _: ops.bootstrap(),
         schema.Fields,
     ),
@@ -183,7 +187,7 @@ ROUTES = (
         "/v1/transfer",
         "transfer",
         "Hand the leadership over to another voter. The response comes when that voter leads.",
-        schema.Changed,
+        answers.Changed,
         lambda ops, body: ops.transfer(body["server"]),
         schema.Transfer,
     ),
@@ -191,7 +195,7 @@ ROUTES = (
         "/v1/snapshot",
         "snapshot",
         "Take a snapshot on this server. The response comes when the snapshot is on disk.",
-        schema.Snapshot,
+        answers.Snapshot,
         lambda ops, _: ops.snapshot(),
         schema.Fields,
     ),
@@ -200,7 +204,7 @@ ROUTES = (
         "check",
         "Compare the states of all members now. The response comes when those that are up have reported. Only the "
         "leader can do this.",
-        schema.Compared,
+        answers.Compared,
         lambda ops, _: ops.check(),
         schema.Fields,
     ),
@@ -209,7 +213,7 @@ ROUTES = (
         "rebuild",
         "Begin to replace the state of a server that differs by the majority's. The status shows the progress in "
         "comparison.rebuilding. Only the leader can do this.",
-        schema.Rebuilding,
+        answers.Rebuilding,
         lambda ops, body: ops.rebuild(**body),
         schema.Rebuild,
     ),
@@ -218,7 +222,7 @@ ROUTES = (
         "migrate",
         "Try a failed migration again with the same code. The verdict shows whether it fails again. Only the leader "
         "can do this.",
-        schema.Migrating,
+        answers.Migrating,
         lambda ops, _: ops.migrate(),
         schema.Fields,
     ),
@@ -227,7 +231,7 @@ ROUTES = (
         "read_index",
         "Return an index that covers every write acknowledged before this request. Only the leader can do this; "
         "another server answers not_leader.",
-        schema.ReadIndex,
+        answers.ReadIndex,
         lambda ops, _: ops.read_index(),
         schema.Fields,
     ),
@@ -246,14 +250,14 @@ ROUTES = (
         "/v1/users",
         "users",
         "List the users of the cluster, as this server knows them.",
-        schema.Users,
+        answers.Users,
         lambda ops, _: ops.users(),
     ),
     Route(
         "/v1/users/add",
         "add_user",
         "Add a user. As soon as there is one, all clients have to log in." + _CHANGE,
-        schema.Users,
+        answers.Users,
         lambda ops, body: ops.add_user(**body),
         schema.AddUser,
     ),
@@ -261,7 +265,7 @@ ROUTES = (
         "/v1/users/change",
         "change_user",
         "Change a user's password or rights. What the request doesn't name stays as it was." + _CHANGE,
-        schema.Users,
+        answers.Users,
         lambda ops, body: ops.change_user(**body),
         schema.ChangeUser,
     ),
@@ -269,7 +273,7 @@ ROUTES = (
         "/v1/users/remove",
         "remove_user",
         "Remove a user. Without users, all clients can do everything, so the last one needs last=true." + _CHANGE,
-        schema.Users,
+        answers.Users,
         lambda ops, body: ops.remove_user(**body),
         schema.RemoveUser,
     ),
@@ -277,7 +281,7 @@ ROUTES = (
         "/v1/methods",
         "methods",
         "List the commands and queries of a typed machine's active version." + _ANYWHERE,
-        schema.Methods,
+        answers.Methods,
         lambda ops, _: ops.application.methods(),
         schema.Fields,
     ),
@@ -286,7 +290,7 @@ ROUTES = (
         "call",
         "Run a command or a query of a typed machine. Any server can do this. A command runs at most once; after "
         "outcome_unknown or without a response, a repeated request may run it again.",
-        schema.Called,
+        answers.Called,
         lambda ops, body: ops.application.call(**body),
         schema.Call,
     ),
@@ -294,7 +298,7 @@ ROUTES = (
         "/v1/watch",
         "watch",
         "Return the result of a query when it differs from the one that the caller has seen." + _ANYWHERE,
-        schema.Watched,
+        answers.Watched,
         lambda ops, body: ops.application.watch(**body),
         schema.Watch,
     ),
@@ -312,7 +316,7 @@ ROUTES = (
         "/v1/state/page",
         "state_page",
         "Return some items of the value at a path in a typed machine's state, each with a preview." + _ANYWHERE,
-        schema.StatePage,
+        answers.StatePage,
         lambda ops, body: ops.application.page(**body),
         schema.StateRange,
     ),
@@ -320,7 +324,7 @@ ROUTES = (
         "/v1/sql/tables",
         "sql_tables",
         "List the tables and views of a typed machine's Database." + _ANYWHERE,
-        schema.SqlTables,
+        answers.SqlTables,
         lambda ops, _: ops.sql.tables(),
         schema.Fields,
     ),
@@ -329,7 +333,7 @@ ROUTES = (
         "sql_select",
         "Run a statement that only reads, within a query's time limit. It sees every write acknowledged before this "
         "request." + _ANYWHERE,
-        schema.SqlRows,
+        answers.SqlRows,
         lambda ops, body: ops.sql.select(**body),
         schema.SqlSelect,
     ),
@@ -338,7 +342,7 @@ ROUTES = (
         "sql_write",
         "Repair rows with an INSERT, UPDATE or DELETE, in one transaction on all servers. Any server can do this. It "
         "runs at most once; after outcome_unknown or without a response, a repeated request may run it again.",
-        schema.SqlWritten,
+        answers.SqlWritten,
         lambda ops, body: ops.sql.write(**body),
         schema.SqlStatement,
     ),
@@ -346,14 +350,14 @@ ROUTES = (
         "/v1/counts",
         "counts",
         "Return the calls, errors and time of each method of a typed machine, since this server's start.",
-        schema.Counts,
-        lambda ops, _: {"methods": ops.method_counts.rows()},
+        answers.Counts,
+        lambda ops, _: answers.Counts(methods=ops.method_counts.rows()),
     ),
     Route(
         "/v1/jobs",
         "jobs",
         "List the queues, locks, last runs and schedules of the state machine's parts.",
-        schema.Jobs,
+        answers.Jobs,
         lambda ops, query: ops.coordination.overview(**query),
         parameters=schema.JobsPage,
     ),
@@ -361,7 +365,7 @@ ROUTES = (
         "/v1/jobs/failed",
         "failed_jobs",
         "List the jobs that have used up their attempts.",
-        schema.FailedJobs,
+        answers.FailedJobs,
         lambda ops, query: ops.coordination.listing("failed", **query),
         parameters=schema.FailedPage,
     ),
@@ -369,7 +373,7 @@ ROUTES = (
         "/v1/jobs/waiting",
         "waiting_jobs",
         "List the jobs that wait for a worker, or for their time.",
-        schema.ListedJobs,
+        answers.ListedJobs,
         lambda ops, query: ops.coordination.listing("waiting", **query),
         parameters=schema.FailedPage,
     ),
@@ -377,7 +381,7 @@ ROUTES = (
         "/v1/jobs/running",
         "running_jobs",
         "List the jobs that workers have claimed.",
-        schema.ListedJobs,
+        answers.ListedJobs,
         lambda ops, query: ops.coordination.listing("running", **query),
         parameters=schema.FailedPage,
     ),
@@ -386,7 +390,7 @@ ROUTES = (
         "put_job",
         "Queue a job. Any server can do this. After outcome_unknown or without a response, a repeated request may "
         "queue a second job.",
-        schema.Queued,
+        answers.Queued,
         lambda ops, body: ops.coordination.put(**body),
         schema.Put,
     ),
@@ -394,7 +398,7 @@ ROUTES = (
         "/v1/jobs/cancel",
         "cancel_jobs",
         "Delete waiting jobs. Any server can do this.",
-        schema.Settled,
+        answers.Settled,
         lambda ops, body: ops.coordination.cancel(**body),
         schema.Cancel,
     ),
@@ -402,7 +406,7 @@ ROUTES = (
         "/v1/jobs/retry",
         "retry_jobs",
         "Queue failed jobs again, with all their attempts." + _ANYWHERE,
-        schema.Settled,
+        answers.Settled,
         lambda ops, body: ops.coordination.settle("retry", **body),
         schema.Settle,
     ),
@@ -410,7 +414,7 @@ ROUTES = (
         "/v1/jobs/drop",
         "drop_jobs",
         "Delete failed jobs, or with force any jobs." + _ANYWHERE,
-        schema.Settled,
+        answers.Settled,
         lambda ops, body: ops.coordination.settle("drop", **body),
         schema.Drop,
     ),
@@ -419,7 +423,7 @@ ROUTES = (
         "acquire_lock",
         "Take a lock. With wait_ms, join its line: if the lock is taken, the response comes after this time or at the "
         "caller's turn, without a token. Then ask again." + _ANYWHERE,
-        schema.Acquired,
+        answers.Acquired,
         lambda ops, body: ops.coordination.lock("acquire", **body),
         schema.Acquire,
     ),
@@ -427,7 +431,7 @@ ROUTES = (
         "/v1/locks/renew",
         "renew_lock",
         "Keep a lock for lease_ms from now." + _ANYWHERE,
-        schema.Renewed,
+        answers.Renewed,
         lambda ops, body: ops.coordination.lock("renew", **body),
         schema.Renew,
     ),
@@ -435,7 +439,7 @@ ROUTES = (
         "/v1/locks/release",
         "release_lock",
         "Give up a lock, or a place in its line." + _ANYWHERE,
-        schema.LockAnswer,
+        answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("release", **body),
         schema.Release,
     ),
@@ -443,7 +447,7 @@ ROUTES = (
         "/v1/locks/once",
         "take_turn",
         "Take the turn of this period, unless another claim has had it." + _ANYWHERE,
-        schema.Turn,
+        answers.Turn,
         lambda ops, body: ops.coordination.lock("once", **body),
         schema.Once,
     ),
@@ -451,7 +455,7 @@ ROUTES = (
         "/v1/locks/finish",
         "finish_turn",
         "Record how the run of a turn has ended." + _ANYWHERE,
-        schema.LockAnswer,
+        answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("finish", **body),
         schema.Finish,
     ),
@@ -459,7 +463,7 @@ ROUTES = (
 
 
 def api_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return the endpoints of the API, which carry out requests on `operations`."""
+    """Return the endpoints of the API, which execute requests on `operations`."""
     return [_endpoint(route, operations) for route in ROUTES]
 
 
@@ -493,13 +497,11 @@ header, and POST requests from pages of other origins."""
 def document() -> dict[str, Any]:
     """Return the OpenAPI document, ready for JSON."""
     routes = [*ROUTES, _DOCUMENT_ROUTE]
-    types = [schema.Error, *(each for route in routes for each in (route.answer, route.body) if each is not None)]
-    found, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
+    types = [answers.Error, *(each for route in routes for each in (route.answer, route.body) if each is not None)]
+    found, drafts = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     schemas = dict(zip(types, found, strict=True))
-    for component in components.values():
-        if "additionalProperties" not in component:
-            # An attrs class. Its answers have all fields, also those with a default.
-            component |= {"required": [*component["properties"]], "additionalProperties": False}
+    components: dict[str, Any] = {}
+    _add_components(found, drafts, components)
     return {
         "openapi": "3.1.0",
         "info": {"title": "txraft admin", "version": "1.0", "description": _DESCRIPTION},
@@ -514,6 +516,26 @@ def document() -> dict[str, Any]:
             },
         },
     }
+
+
+def _add_components(user: object, drafts: dict[str, Any], components: dict[str, Any]) -> None:
+    """Add the schemas that `user` refers to, in the order of their first use. `drafts` has those of msgspec."""
+    for name in re.findall(r"#/components/schemas/(\w+)", json.dumps(user)):
+        if name not in components:
+            components[name] = _completed(drafts[name], getattr(answers, name, None))
+            _add_components(components[name], drafts, components)
+
+
+def _completed(draft: dict[str, Any], answer: Any) -> dict[str, Any]:
+    if "additionalProperties" in draft:
+        return draft  # A request.
+    # An attrs class has all fields in its answers, also those with a default.
+    properties = required = draft["properties"]
+    if is_typeddict(answer):
+        # msgspec sorts these fields by name. Readers of the document want them as they are declared.
+        properties = {name: properties[name] for name in answer.__annotations__}
+        required = [name for name in properties if name in draft["required"]]
+    return draft | {"properties": properties, "required": [*required], "additionalProperties": False}
 
 
 _DOCUMENT_ROUTE = Route(DOCUMENT_PATH, "openapi", "Return this document.", dict, lambda ops, query: document())
@@ -531,7 +553,7 @@ def _operation(route: Route, schemas: dict[type, Any]) -> dict[str, Any]:
     responses = {"200": {"description": "The file." if route.answer is None else "Success.", **content(route.answer)}}
     for status in sorted({kind.http_status for kind in KINDS_BY_CODE.values()}):
         codes = [kind.code for kind in KINDS_BY_CODE.values() if kind.http_status == status]
-        responses[str(status)] = {"description": ", ".join(codes), **content(schema.Error)}
+        responses[str(status)] = {"description": ", ".join(codes), **content(answers.Error)}
     operation: dict[str, Any] = {"operationId": route.name, "summary": route.summary, "responses": responses}
     if parameters := properties_of(route.parameters):
         operation["parameters"] = [

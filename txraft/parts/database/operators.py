@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -42,7 +42,7 @@ class Table(msgspec.Struct, frozen=True):
     """A table or a view. `rows` is None for a view, and if there are too many to count them quickly."""
 
     name: str
-    kind: str
+    kind: Literal["table", "view"]
     columns: list[str]
     rows: int | None
     sql: str

@@ -1,0 +1,421 @@
+"""
+The answers of the admin API. Each is defined here and nowhere else.
+
+The code that builds an answer uses its type, so mypy finds a missing or misspelled field. The OpenAPI document is made
+from the same types. They are `TypedDict`s because answers are plain dicts for the manhole's Python mode.
+"""
+
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NotRequired, TypedDict
+
+import attrs
+from msgspec import Meta
+
+from txraft.admin.problems import KINDS_BY_CODE
+from txraft.monitoring.monitor import Event, Sample
+from txraft.monitoring.verdict import Verdict
+from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
+from txraft.node.dry_run import Constitution
+from txraft.node.replicas.status import ComparisonStatus
+from txraft.node.snapshots.transfer import TransferStatus
+
+MAX_SHOWN = 500
+"""The most characters that are shown of a job's payload."""
+
+
+def about(description: str) -> Meta:
+    """Describe a field in the OpenAPI document."""
+    return Meta(description=description)
+
+
+Index = Annotated[int, Meta(ge=0)]
+Seconds = Annotated[float | None, about("null if the snapshot already existed")]
+if TYPE_CHECKING:
+    # These names are computed, which mypy can't follow.
+    Code = str
+    EntryKindName = str
+else:
+    Code = Literal[tuple(KINDS_BY_CODE)]
+    EntryKindName = Literal["command", "noop", "configuration", "session", "check"]
+
+
+# -- the server and its cluster
+
+
+@attrs.frozen(kw_only=True)
+class Member(MemberStatus):
+    is_leader: bool
+    is_silent: bool  # The leader hasn't heard from it for an election timeout. Other servers always say False.
+
+
+@attrs.frozen(kw_only=True)
+class Status(NodeStatus):
+    members: tuple[Member, ...]
+    incarnation: int
+    uptime_s: float
+    refused_names: Annotated[list[str], about("The names in refused.txt.")]
+    verdict: Verdict
+    hand_over_to: Annotated[str | None, about("The name of `transfer_to` in release 0.1.")]
+
+
+class Members(TypedDict):
+    leader_id: str | None
+    members: list[Member]
+    machine: MachineStatus
+
+
+class Changed(TypedDict):
+    leader_id: str | None
+    members: list[Member]
+    notes: list[str]
+
+
+class History(TypedDict):
+    now_s: float
+    samples: list[Sample]
+    events: list[Event]
+
+
+class Why(TypedDict):
+    server_id: str
+    waiting_for: list[str]
+
+
+class Entry(TypedDict):
+    index: Index
+    term: Index
+    kind: EntryKindName
+    time_ms: Index
+    bytes: Index
+    payload: NotRequired[Annotated[str, about("the first 4096 bytes as text; only with payloads=true")]]
+    call: NotRequired[Annotated[str, about('a typed command, such as deposit("ann", 20); like payload')]]
+
+
+class Log(TypedDict):
+    first_index: Index
+    last_index: Index
+    commit_index: Index
+    applied_index: Index
+    entries: list[Entry]
+
+
+class Showing(TypedDict):
+    done: Index
+    total: Index
+
+
+class Progress(TypedDict):
+    leader_id: str | None
+    catching_up: list[CatchingUp]
+    snapshots: list[TransferStatus]  # Those that this server is sending.
+    hand_over_to: str | None  # The next leader, during a transfer of the leadership.
+    showing: NotRequired[Annotated[Showing, about("items of the state, while they are written for /v1/state")]]
+
+
+class PlannedServer(TypedDict):
+    server_id: str
+    is_reachable: bool
+    detail: str
+
+
+class Plan(TypedDict):
+    before: Constitution
+    after: Constitution
+    servers: list[PlannedServer]  # New servers, and those with a new address.
+    refusal: str | None  # Why the change would be refused now.
+    is_quorum_left: bool  # Enough voters would answer after the change.
+    notes: list[str]
+
+
+class Snapshot(TypedDict):
+    last_index: Index
+    bytes: Index
+    seconds: Seconds
+    stall_s: Seconds  # The longest time for which the server did nothing else.
+
+
+class Compared(TypedDict):
+    comparison: ComparisonStatus
+    alarms: list[str]
+
+
+class Rebuilding(TypedDict):
+    index: Index
+
+
+class Migrating(TypedDict):
+    migration: str
+
+
+class ReadIndex(TypedDict):
+    index: Index
+
+
+class User(TypedDict):
+    name: str
+    has_password: bool
+    may_write: bool
+    prefix: str
+    may_run_scripts: NotRequired[Annotated[bool, about("only present if it is false")]]
+
+
+class Users(TypedDict):
+    users: list[User]
+
+
+# -- jobs and locks
+
+
+class Row(TypedDict):
+    part: Annotated[str, about("the machine's attribute; empty for the machine itself")]
+    name: str
+
+
+class Queue(Row):
+    waiting: Annotated[int, about("jobs that wait for a worker, or for their time")]
+    ready: Annotated[int, about("those of them that are due")]
+    is_ready_capped: Annotated[bool, about("more jobs may be due than were counted")]
+    running: int
+    failed: int
+    due_s: Annotated[float | None, about("in how many seconds the first waiting job is due; negative if overdue")]
+
+
+class Holder(TypedDict):
+    owner: str
+    token: int
+    since_s: Annotated[float | None, about("in seconds since 1970; null if taken before all servers had 0.4")]
+
+
+class Run(Row):
+    owner: str
+    period_s: float
+    started_s: Annotated[float, about("in seconds since 1970, like the other times")]
+    ended_s: float | None
+    status: Annotated[int | None, about("the exit status; null until the end is recorded")]
+    succeeded_s: Annotated[float | None, about("the end of the last run with status 0")]
+    is_running: Annotated[bool, about("it has no end, and its owner holds the lock of this name")]
+
+
+class Lock(Row):
+    count: Annotated[int, about("how many may hold it at once")]
+    held: int
+    waiting: int
+    holders: Annotated[list[Holder], about("the ten oldest")]
+
+
+class Schedule(Row):
+    every_s: float | None
+    cron: str | None
+    zone: str
+    missed: str
+    queue: str
+    problem: Annotated[str, about("why the next slot can't be computed; else empty")]
+    dropped: Annotated[int, about("slots that found the queue full")]
+    skipped: Annotated[int, about("slots that found the last job unfinished")]
+    next_s: Annotated[float | None, about("the next slot, in seconds since 1970")]
+
+
+class Jobs(TypedDict):
+    parts: dict[str, Literal["jobs", "locks", "schedule"]]
+    queues: list[Queue]
+    locks: list[Lock]
+    runs: Annotated[list[Run], about("the last run of each name of /v1/locks/once, the newest first")]
+    schedules: list[Schedule]
+    cut: Annotated[list[str], about("the lists that may have more rows")]
+
+
+class FailedJob(TypedDict):
+    part: str
+    queue: str
+    id: int
+    attempts: int
+    time_s: Annotated[float, about("when it failed, in seconds since 1970")]
+    payload: NotRequired[Annotated[str, about(f"up to {MAX_SHOWN} characters; only with payloads=true")]]
+    error: NotRequired[Annotated[str, about("only with payloads=true")]]
+
+
+class FailedJobs(TypedDict):
+    jobs: list[FailedJob]
+    is_cut: bool
+
+
+class ListedJob(TypedDict):
+    part: str
+    queue: str
+    id: int
+    attempt: Annotated[int, about("how many of its attempts have begun")]
+    attempts: int
+    due_s: Annotated[float | None, about("in how many seconds a waiting job is due; negative if overdue")]
+    worker: Annotated[str | None, about("of a running job")]
+    payload: NotRequired[Annotated[str, about(f"up to {MAX_SHOWN} characters; only with payloads=true")]]
+    key: NotRequired[Annotated[str | None, about("only with payloads=true")]]
+
+
+class ListedJobs(TypedDict):
+    jobs: list[ListedJob]
+    is_cut: bool
+
+
+class Queued(TypedDict):
+    part: str
+    id: int
+
+
+class Settled(TypedDict):
+    count: int
+    skipped: Annotated[list[int], about("ids of no job in that state, or whose key another job has now")]
+
+
+class Grant(TypedDict):
+    token: Annotated[int | None, about("the fencing token; null: ask again")]
+    owner: str | None
+    pause_ms: Annotated[int, about("wait so long before you ask again; 0 unless very many callers wait")]
+
+
+class Renewal(TypedDict):
+    is_held: bool
+
+
+class Period(TypedDict):
+    is_turn: bool
+    is_recorded: Annotated[bool, about("the cluster keeps the last run, and takes /v1/locks/finish")]
+    is_pending: NotRequired[Annotated[bool, about("with after_failure: the last run may still fail")]]
+    is_held: NotRequired[Annotated[bool, about("with after_failure: the lock of this name is held")]]
+
+
+# The admin port adds these fields to the three answers above. The port for clients doesn't.
+class LockAnswer(TypedDict):
+    cluster_id: str
+    admin_addresses: Annotated[list[str], about("those of all members; each can answer the next request")]
+
+
+class Acquired(LockAnswer, Grant):
+    pass
+
+
+class Renewed(LockAnswer, Renewal):
+    pass
+
+
+class Turn(LockAnswer, Period):
+    pass
+
+
+# -- typed machines
+
+
+class MethodCount(TypedDict):
+    name: Annotated[str, about("with the path of its part, such as mails.put")]
+    kind: Literal["command", "query"]
+    calls: Annotated[Index, about("runs on this server; every server runs every command, also in a replay")]
+    errors: Annotated[Index, about("runs that raised an exception")]
+    seconds: Annotated[float, about("the time of all runs; sampled above 1,000 runs a second")]
+
+
+class Counts(TypedDict):
+    methods: Annotated[list[MethodCount], about("those of the active version; empty without a typed machine")]
+
+
+class Parameter(TypedDict):
+    name: str
+    type: Annotated[str, about("as in Python")]
+    is_keyword: Annotated[bool, about("it can't be positional")]
+    default_json: Annotated[str | None, about("the default as a text of JSON; null if the argument is required")]
+    schema: Annotated[dict[str, Any], about("JSON Schema; it may refer to the $defs of this answer")]
+
+
+class Method(TypedDict):
+    name: Annotated[str, about("with the path of its part, such as mails.put")]
+    part: Annotated[str, about("that path; empty for the class's own methods")]
+    kind: Literal["command", "query"]
+    doc: str
+    signature: str
+    parameters: list[Parameter]
+    result_type: Annotated[str, about("as in Python")]
+
+
+Methods = TypedDict(
+    "Methods",
+    {
+        "name": Annotated[str, about("that of the class")],
+        "doc": str,
+        "version": Index,
+        "parts": Annotated[dict[str, str], about("the class of each part, by path")],
+        "methods": list[Method],
+        "$defs": dict[str, Any],
+    },
+)
+
+
+class Called(TypedDict):
+    result_json: Annotated[str, about("the result as a text of JSON, so that no parser rounds its numbers")]
+
+
+class Watched(TypedDict):
+    result_json: Annotated[str | None, about("as for a call; null if the result is still the same")]
+    digest: Annotated[str, about("send it as seen in the next request")]
+    pause_ms: Annotated[int, about("wait so long before you ask again; 0 unless very many callers wait")]
+
+
+class StateValue(TypedDict):
+    type: Annotated[str, about("the name of its class")]
+    size: Annotated[int | None, about("the number of its items; null for a value that has none, such as a text")]
+    preview: Annotated[str, about("its JSON; three dots at the end mean that it is cut off")]
+
+
+class StateItem(StateValue):
+    key: Annotated[str, about("add it to the path")]
+
+
+class StatePage(StateValue):
+    items: list[StateItem]
+    offset: Index
+    index: Annotated[Index, about("the last entry that this state has")]
+
+
+class SqlTable(TypedDict):
+    name: str
+    type: Literal["table", "view"]
+    columns: list[str]
+    rows: Annotated[int | None, about("null for a view, and if counting takes too long")]
+    sql: Annotated[str, about("its CREATE statement")]
+
+
+class SqlTables(TypedDict):
+    part: Annotated[str | None, about("the attribute that is the Database; null if the machine has none")]
+    tables: list[SqlTable]
+
+
+class SqlRows(TypedDict):
+    columns: list[str]
+    rows_json: Annotated[str, about("an array for each row, as a text of JSON, so that no parser rounds its numbers")]
+    is_cut: Annotated[bool, about("there are more rows than count, or they are too large for one answer")]
+
+
+class SqlWritten(TypedDict):
+    changed: Annotated[Index, about("the number of rows")]
+
+
+# -- errors, see `Problem.as_json`
+
+
+class Failure(TypedDict):
+    code: Code
+    message: Annotated[str, about("what went wrong")]
+    advice: Annotated[str, about("what to do next")]
+    leader_id: Annotated[str | None, about("not_leader: the id of the leader, or null if this server knows none")]
+    leader_admin_address: Annotated[
+        str | None, about("not_leader: host:port of the leader's admin HTTP; send the request there")
+    ]
+    index: NotRequired[Annotated[Index, about("outcome_unknown: the entry that may or may not be committed")]]
+    bound: NotRequired[Annotated[str, about("overloaded, command_too_large: the limit's key in raft.conf")]]
+    limit: NotRequired[Annotated[int, about("overloaded, command_too_large: the limit")]]
+    size: NotRequired[Annotated[int, about("command_too_large: size of the command in bytes")]]
+    argument: NotRequired[Annotated[str, about("bad_argument: its name; empty if no single one is wrong")]]
+    exception: NotRequired[Annotated[str, about("raised: the name of the exception's class")]]
+    text: NotRequired[Annotated[str, about("raised: the exception's text")]]
+    notes: NotRequired[Annotated[list[str], about("raised: its notes, and the lines that raised it")]]
+    allowed: NotRequired[Annotated[list[str], about("method_not_allowed: the methods that this path supports")]]
+
+
+class Error(TypedDict):
+    error: Failure
