@@ -56,8 +56,17 @@ RULES = {
     "kv.store": "errors interfaces sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
-    "admin": "__version__ compat config config_values core errors interfaces kv.options monitoring net node parts "
-    "seams sessions storage testing typed util",
+    "admin": "__version__ compat config config_values core errors frontend interfaces kv.options monitoring net node "
+    "parts seams sessions storage testing typed util",
+    # These are front ends of the machine. Like a plugin, they don't see the node.
+    "admin.application": "admin.answers admin.problems admin.watching errors frontend interfaces "
+    "node.snapshots.forking parts.database typed",
+    "admin.coordination": "admin.answers admin.part_requests admin.problems admin.watching frontend interfaces parts "
+    "typed",
+    "admin.method_counts": "admin.answers interfaces",
+    "admin.part_requests": "admin.answers admin.problems errors typed",
+    "admin.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
+    "admin.watching": "frontend",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
     "node storage typed util",
@@ -246,6 +255,7 @@ class SelfTests(SynchronousTestCase):
             ("txraft.storage.wal", "def f():\n import txraft.node", ["txraft.node"]),
             ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
             ("txraft.kv.server.info", "import txraft.node.diagnosis.memory", ["txraft.node.diagnosis.memory"]),
+            ("txraft.admin.coordination", "from txraft.node import RaftNode", ["txraft.node.RaftNode"]),
             ("txraft.typed.port", "from txraft.node import Session", ["txraft.node.Session"]),
             ("txraft.storage.wal", "from txraft.core.log import Log", []),
         ]

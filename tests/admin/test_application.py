@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import NamedTuple
 
 import pytest
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, succeed
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
@@ -226,6 +226,27 @@ def test_watch_prints_each_change_and_goes_on_at_another_server(site):
     wait(1)
     watching.cancel()
     assert (site.servers.result(watching), out.getvalue()) == (0, "1\n2\n3\n")
+
+
+def test_only_watches_that_wait_count_for_the_limit_and_each_end_frees_a_place(site, monkeypatch):
+    monkeypatch.setattr(application, "MAX_WATCHES", 1)
+
+    def watch(seen, wait_ms):
+        request = {"method": "balance", "positional": ["ann"]}
+        return Deferred.fromCoroutine(site.admin.operations.application.watch(seen, wait_ms, **request))
+
+    site.raftctl("call deposit ann 1")
+    seen = site.servers.result(watch("", 0))["digest"]
+    waiting = watch(seen, 30_000)
+    site.cluster.run(0.5)
+    assert site.servers.result(watch(seen, 300)) == {"result_json": None, "digest": seen, "pause_ms": 300}
+    assert site.servers.result(watch("", 300))["result_json"] == "1"
+    waiting.cancel()
+    assert isinstance(site.servers.result(waiting), CancelledError)
+    # Even without any time to wait, the first read is completed.
+    assert site.servers.result(watch("", 0))["result_json"] == "1"
+    for _ in range(2):
+        assert site.servers.result(watch(seen, 300)) == {"result_json": None, "digest": seen, "pause_ms": 0}
 
 
 def test_show_follows_a_path(site):

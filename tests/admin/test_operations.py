@@ -6,6 +6,7 @@ import errno
 import inspect
 import json
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from twisted.internet.defer import Deferred, succeed
@@ -106,11 +107,9 @@ def test_an_invalid_server_id_is_a_bad_request(arguments):
 
 
 def test_a_host_without_port_gets_the_port_of_this_server():
-    class Node:
-        class settings:
-            server_id = "10.0.0.1:29922"
-
-    read = Operations(Node()).server_id  # type: ignore[arg-type]
+    node = Mock()
+    node.settings.server_id = "10.0.0.1:29922"
+    read = Operations(node).server_id
     assert [read("10.0.0.2"), read("B:7"), read("::1")] == ["10.0.0.2:29922", "b:7", "[::1]:29922"]
 
 

@@ -47,8 +47,8 @@ def all_metrics():
     cluster.node(cluster.leader_id).meters.syncs = Histogram()
     cluster.node(cluster.leader_id).machine.metrics = lambda: {"accounts": 2, "transfers_total": 5}
     metrics = Metrics(cluster.operations[cluster.leader_id].health, lambda: 2e9)
-    metrics.registry.register(Coordination(SimpleNamespace(machine=TypedStateMachine(Coordinator))))
-    metrics.registry.register(MethodCounts(SimpleNamespace(machine=TypedStateMachine(Coordinator))))
+    metrics.registry.register(Coordination(SimpleNamespace(), TypedStateMachine(Coordinator)))
+    metrics.registry.register(MethodCounts(TypedStateMachine(Coordinator)))
     return metrics.render().decode()
 
 

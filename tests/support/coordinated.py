@@ -85,6 +85,7 @@ class _Port:
         return outcome
 
     async def watch(self, call, seen, end):
-        await self._node.watches.wait_at_most(end - self._clock.seconds(), call, lambda each: digest(each) != seen)
+        waiting = self._node.watches.wait(call, lambda each: digest(each) != seen)
+        await waiting.addTimeout(end - self._clock.seconds(), self._clock, lambda _failure, _seconds: None)
         outcome = await self._node.read(call)
         return TimeoutError() if digest(outcome) == seen else outcome

@@ -19,9 +19,10 @@ from twisted.internet.defer import Deferred, DeferredLock, succeed
 
 from txraft.admin.answers import Called, Method, Methods, Parameter, Showing, StatePage, Watched
 from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
+from txraft.admin.watching import watch_at_most
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
+from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
-from txraft.node import RaftNode
 from txraft.node.snapshots.forking import IForker
 
 if TYPE_CHECKING:
@@ -53,17 +54,22 @@ class _TooLarge(BaseException):
     """Ends a job on the reactor's thread."""
 
 
+class _TooManyWatches(Exception):
+    """Ends a watch that would have to wait."""
+
+
 class Application:
     """
-    The typed machine of one server. The coroutines fail like `RaftNode.read`, or with `NotTyped`.
+    The typed machine of one server. The coroutines fail like `Host.read`, or with `NotTyped`.
 
     Only a server with such a machine imports `txraft.typed`.
     """
 
-    def __init__(self, node: RaftNode, forker: IForker | None) -> None:
+    def __init__(self, host: Host, machine: object, forker: IForker | None) -> None:
         """:param forker: None: this process does all the work."""
-        self._node, self._forker = node, forker
-        self._watches = 0
+        self._host, self._machine, self._forker = host, machine, forker
+        self._waiting: set[Callable[[Any], bool]] = set()
+        """The `is_news` of each watch that waits."""
         self._ids: deque[str] = deque(maxlen=KEPT_IDS)
         # A child may need as much memory as the server, so there is only one.
         self._child = DeferredLock()
@@ -71,15 +77,15 @@ class Application:
 
     async def _replica(self) -> Any:
         """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
-        if not IMachineWithParts.providedBy(self._node.machine):
-            name = self._node.status().machine.name
+        if not IMachineWithParts.providedBy(self._machine):
+            name = self._host.status().machine.name
             advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
             raise NotTyped(
                 f"the state machine {name} is no txraft.Machine, so it has no methods to call, and no state to show "
                 f"as JSON; use {advice}"
             )
-        await self._node.read_many(())
-        return self._node.machine
+        await self._host.read_many(())
+        return self._machine
 
     # -- methods
 
@@ -104,7 +110,7 @@ class Application:
         """
         Run a command at most once, or a query. See `schema.Call` for the request.
 
-        Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `RaftNode.propose`.
+        Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `Host.propose`.
         """
         method, call = await self._prepare(**request)
         if id and method.is_command:
@@ -113,7 +119,7 @@ class Application:
                 raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
             self._ids.append(id)
         try:
-            outcome = await (self._node.propose if method.is_command else self._node.read)(call)
+            outcome = await (self._host.propose if method.is_command else self._host.read)(call)
         except OutcomeUnknown as error:
             raise CallUnknown(error) from None
         return Called(result_json=await self._result(method, outcome))
@@ -131,15 +137,18 @@ class Application:
         def is_news(outcome: Any) -> bool:
             return _digest(outcome) != seen
 
-        outcome = await self._node.read(call)
-        if not is_news(outcome):
-            if self._watches >= MAX_WATCHES:
-                return Watched(result_json=None, digest=seen, pause_ms=min(wait_ms, 1000))
-            self._watches += 1
-            try:
-                outcome = await self._node.watches.wait_at_most(wait_ms / 1000, call, is_news)
-            finally:
-                self._watches -= 1
+        def take_a_place() -> None:
+            # Only a request that has to wait counts. News is always answered.
+            if len(self._waiting) >= MAX_WATCHES:
+                raise _TooManyWatches
+            self._waiting.add(is_news)
+
+        try:
+            outcome = await watch_at_most(self._host, wait_ms / 1000, call, is_news, take_a_place)
+        except _TooManyWatches:
+            return Watched(result_json=None, digest=seen, pause_ms=min(wait_ms, 1000))
+        finally:
+            self._waiting.discard(is_news)
         if outcome is None:
             return Watched(result_json=None, digest=seen, pause_ms=0)
         return Watched(result_json=await self._result(method, outcome), digest=_digest(outcome), pause_ms=0)
@@ -185,7 +194,7 @@ class Application:
             return (data or b"").decode()
         except MethodRaised as error:
             # A machine with a `Database` undoes the command.
-            stays = method.is_command and getattr(self._node.machine, "transactions", None) is None
+            stays = method.is_command and getattr(self._machine, "transactions", None) is None
             raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes, stays) from None
         except (WrongResult, ChildFailed) as error:
             raise NotShown(f"the method {method.name} has run, but its result can't be shown: {error}") from None
@@ -200,12 +209,18 @@ class Application:
         def job(value: Any, spend: Spend) -> bytes:
             from txraft.typed.json_state import page_of
 
-            assert self._node.raft is not None
-            page = page_of(value, offset, count, spend)
-            return msgspec.json.encode(page | {"offset": offset, "index": self._node.raft.applied_index})
+            return msgspec.json.encode(page_of(value, offset, count, spend))
 
-        found: StatePage = msgspec.json.decode(await self._look(path, job, job))
-        return found
+        data, index = await self._look(path, job, job)
+        page = msgspec.json.decode(data)
+        return StatePage(
+            type=page["type"],
+            size=page["size"],
+            preview=page["preview"],
+            items=page["items"],
+            offset=offset,
+            index=index,
+        )
 
     async def state(self, path: Sequence[str] = ()) -> JsonFile:
         """Return the value at a path as JSON. Also fails with `NotFound`."""
@@ -220,33 +235,40 @@ class Application:
             assert self._written is not None
             return _packed(value, self._written, spend)
 
-        return JsonFile(await self._look(path, if_small, in_child))
+        packed, _ = await self._look(path, if_small, in_child)
+        return JsonFile(packed)
 
     def progress(self) -> Showing | None:
         """Return how far a child has come with writing the state, or None if no child does that."""
         written = self._written
         return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
 
-    async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> bytes:
-        """Return what a job makes of the value at a path. `in_child` replaces it if it is too much work."""
+    async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> tuple[bytes, int]:
+        """
+        Return what a job makes of the value at a path, and the index of the last entry in that state.
+
+        :param in_child: replaces the job `inline` if that is too much work.
+        """
         try:
-            data = _apply(inline, await self._tree(path), path, _limit(INLINE_VALUES))
+            tree, index = await self._tree(path), self._host.status().applied_index
+            data = _apply(inline, tree, path, _limit(INLINE_VALUES))
         except _TooLarge:
-            data = await self._child.run(self._in_child, in_child, path)
+            data, index = await self._child.run(self._in_child, in_child, path)
         if data.endswith(b"!"):
             raise NotFound(data[:-1].decode())
-        return data[:-1]
+        return data[:-1], index
 
-    async def _in_child(self, job: Job, path: Sequence[str]) -> bytes:
-        # Anew, since this job may have waited for another one.
-        tree = await self._tree(path)
+    async def _in_child(self, job: Job, path: Sequence[str]) -> tuple[bytes, int]:
+        # Anew, since this job may have waited for another one. The fork follows in the same reactor turn.
+        tree, index = await self._tree(path), self._host.status().applied_index
 
         def run(alive: Callable[[], None]) -> bytes:
             return _apply(job, tree, path, lambda count: alive())
 
         self._written = memoryview(mmap.mmap(-1, 16)).cast("Q")  # The child shares this memory.
         try:
-            return run(lambda: None) if self._forker is None else await self._forker.run(run) or b""
+            data = run(lambda: None) if self._forker is None else await self._forker.run(run)
+            return data or b"", index
         except ChildFailed as error:
             raise NotShown(f"the child process that reads the state has failed: {error}") from None
         finally:

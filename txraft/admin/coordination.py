@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from txraft.admin import answers
 from txraft.admin.problems import BadRequest, NotFound
+from txraft.admin.watching import watch_at_most
+from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
-from txraft.node import RaftNode
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -36,10 +37,11 @@ _CLASSES: dict[str, Literal["jobs", "locks", "schedule"]] = {"Jobs": "jobs", "Lo
 
 
 class Coordination:
-    """The parts of one server. The coroutines fail like `RaftNode.propose`, or with `BadRequest`."""
+    """The parts of one server. The coroutines fail like `Host.propose`, or with `BadRequest`."""
 
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
+    def __init__(self, host: Host, machine: Any) -> None:
+        self._host, self._machine = host, machine
+        self._is_typed: bool = IMachineWithParts.providedBy(machine)
 
     # -- look
 
@@ -47,7 +49,7 @@ class Coordination:
         """Return the parts, and up to `count` rows of each list."""
         kinds = {path: kind for name, kind in _CLASSES.items() for path in self._parts(name)}
         if kinds:
-            await self._node.read_many(())
+            await self._host.read_many(())
         cut: list[str] = []
 
         def first_rows(name: str, kind: str, rows_of: Callable[[str, Any, int], list[_Row]]) -> list[_Row]:
@@ -83,9 +85,8 @@ class Coordination:
         ]
 
     def _from_now(self, due: timedelta | None) -> float | None:
-        raft, machine = self._node.raft, self._machine.machine
         # An idle cluster appends no entries, so its machine's time stands still.
-        behind_s = max(0, raft.elapsed_ms / 1000 - machine.elapsed.total_seconds()) if raft is not None else 0
+        behind_s = max(0, self._host.elapsed_ms() / 1000 - self._machine.machine.elapsed.total_seconds())
         return None if due is None else round(due.total_seconds() - behind_s, 3)
 
     async def listing(
@@ -217,7 +218,7 @@ class Coordination:
         from txraft.admin.part_requests import choose
 
         paths = choose("Jobs", [*self._parts("Jobs")], part)
-        await self._node.read_many(())
+        await self._host.read_many(())
         return {path: jobs for path, jobs in self._parts("Jobs").items() if path in paths}
 
     # -- locks
@@ -229,22 +230,18 @@ class Coordination:
 
         :param cluster_id: that of an earlier answer. An address such as 127.0.0.1 may lead to another cluster.
         """
-        if cluster_id not in (None, self._node.status().cluster_id):
+        if cluster_id not in (None, self._host.status().cluster_id):
             raise NotFound(f"this server isn't part of the cluster {cluster_id}")
         answer = await self._requests("Locks").lock(action, part, **fields)
-        status = self._node.status()
+        status = self._host.status()
         addresses = [member.admin_address for member in status.members if member.admin_address]
         return {**answer, **answers.LockAnswer(cluster_id=status.cluster_id, admin_addresses=addresses)}
 
     # -- find and call the parts
 
-    @property
-    def _machine(self) -> Any:
-        return self._node.machine
-
     def _parts(self, kind: str) -> dict[str, Any]:
         """Return the parts of a class of `txraft.parts`, by path. Only a server with a typed machine imports that."""
-        if not IMachineWithParts.providedBy(self._node.machine):
+        if not self._is_typed:
             return {}
         from txraft import parts
         from txraft.typed.parts import parts_in
@@ -260,26 +257,25 @@ class Coordination:
         return PartRequests(self._transport)
 
     @cached_property
-    def _transport(self) -> _NodeTransport:
-        return _NodeTransport(self._node)
+    def _transport(self) -> _HostTransport:
+        return _HostTransport(self._host, self._machine)
 
 
-class _NodeTransport:
+class _HostTransport:
     """See `txraft.admin.part_requests.Transport`."""
 
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
+    def __init__(self, host: Host, machine: Any) -> None:
+        self._host, self._machine = host, machine
         self._waiting = 0
 
     @property
     def methods(self) -> Mapping[str, MethodInfo]:
         from txraft.typed.description import describe_machine
 
-        machine: Any = self._node.machine
-        return describe_machine(machine).methods
+        return describe_machine(self._machine).methods
 
     async def send(self, is_command: bool, calls: Sequence[bytes]) -> Sequence[bytes]:
-        outcomes: list[bytes] = await (self._node.propose_many if is_command else self._node.read_many)(calls)
+        outcomes: list[bytes] = await (self._host.propose_many if is_command else self._host.read_many)(calls)
         return outcomes
 
     async def wait(self, query: bytes, is_wanted: Callable[[Any], bool], wait_s: float) -> bool:
@@ -287,8 +283,7 @@ class _NodeTransport:
             return False
         self._waiting += 1
         try:
-            if not is_wanted(await self._node.read(query)):
-                await self._node.watches.wait_at_most(wait_s, query, is_wanted)
+            await watch_at_most(self._host, wait_s, query, is_wanted)
         finally:
             self._waiting -= 1
         return True

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from txraft.admin.answers import MethodCount
 from txraft.interfaces import IMachineWithParts
-from txraft.node import RaftNode
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -22,13 +21,12 @@ _METRICS: dict[Literal["calls", "errors", "seconds"], str] = {
 class MethodCounts:
     """Reads what `txraft.typed.counts` has counted. It has no user's data, and works without a leader."""
 
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
+    def __init__(self, machine: object) -> None:
+        self._machine = machine
 
     def rows(self) -> list[MethodCount]:
         """Return the counts of each active method. Empty if the machine isn't a typed one."""
-        machine: Any = self._node.machine
-        counts = getattr(machine, "counts", {}) if IMachineWithParts.providedBy(machine) else {}
+        counts = getattr(self._machine, "counts", {}) if IMachineWithParts.providedBy(self._machine) else {}
         return [
             MethodCount(name=each.name, kind=each.kind, calls=each.calls, errors=each.errors, seconds=each.seconds)
             for each in counts.values()

@@ -29,6 +29,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
+from txraft.frontend import Host
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
@@ -102,10 +103,12 @@ class Operations:
         self.health = Health(node, seconds, warnings)
         self.history = History()
         self._certificate_end_s = certificate_end_s
-        self.application = Application(node, forker)
-        self.coordination = Coordination(node)
-        self.sql = Sql(node)
-        self.method_counts = MethodCounts(node)
+        # These reach the machine like the ports for clients do.
+        host = Host(node, node.inspector.server.clock)
+        self.application = Application(host, node.machine, forker)
+        self.coordination = Coordination(host, node.machine)
+        self.sql = Sql(host, node.machine)
+        self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings
         self._refused_names = refused_names
         self._read_command = read_command

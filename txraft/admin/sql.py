@@ -13,28 +13,28 @@ from typing import Any
 from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
 from txraft.errors import DatabaseError, OutcomeUnknown
+from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
-from txraft.node import RaftNode
 
 
 class Sql:
     """
-    The database of one server. The coroutines fail like `RaftNode.read`, or with `BadRequest`.
+    The database of one server. The coroutines fail like `Host.read`, or with `BadRequest`.
 
     Only a server with a typed machine imports `txraft.parts`.
     """
 
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
+    def __init__(self, host: Host, machine: object) -> None:
+        self._host, self._machine = host, machine
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
-        if not IMachineWithParts.providedBy(self._node.machine):
+        if not IMachineWithParts.providedBy(self._machine):
             return SqlTables(part=None, tables=[])
-        await self._node.read_many(())
+        await self._host.read_many(())
         from txraft.parts.database import operators
 
-        machine = self._node.machine
+        machine = self._machine
         path = operators.database_path(machine)
         with _refusing():
             found = operators.tables(machine) if path is not None else []
@@ -46,7 +46,7 @@ class Sql:
 
     async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> SqlRows:
         """Return up to `count` rows of a statement that only reads."""
-        machine = await self._machine()
+        machine = await self._current_machine()
         from txraft.parts.database import operators
         from txraft.typed.json_values import dumps
 
@@ -58,24 +58,24 @@ class Sql:
         """
         Run an INSERT, UPDATE or DELETE on all servers, at most once.
 
-        Also fails with `CallUnknown`, and like `RaftNode.propose`.
+        Also fails with `CallUnknown`, and like `Host.propose`.
         """
-        machine = await self._machine()
+        machine = await self._current_machine()
         from txraft.parts.database import operators
 
         with _refusing():
             try:
-                outcome: Any = await self._node.propose(operators.repair_entry(machine, sql))
+                outcome: Any = await self._host.propose(operators.repair_entry(machine, sql))
             except OutcomeUnknown as error:
                 raise CallUnknown(error) from None
             return SqlWritten(changed=operators.repaired(outcome))
 
-    async def _machine(self) -> object:
+    async def _current_machine(self) -> object:
         """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
-        if not IMachineWithParts.providedBy(self._node.machine):
+        if not IMachineWithParts.providedBy(self._machine):
             raise BadRequest("this cluster's state machine has no Database; see docs/database.md")
-        await self._node.read_many(())
-        return self._node.machine
+        await self._host.read_many(())
+        return self._machine
 
 
 @contextlib.contextmanager

@@ -78,10 +78,6 @@ class Watches:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
         return waiter
 
-    def wait_at_most(self, seconds: float, request: bytes, is_news: Callable[[object], bool]) -> Deferred[Any]:
-        """Do the same as `wait`, but fire with None after this time."""
-        return self.wait(request, is_news).addTimeout(seconds, self._clock, lambda _failure, _seconds: None)
-
     def note(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
         if self.waiting and self._evaluation is None and self._is_outdated(applied_index):
