@@ -9,7 +9,7 @@ from tests.support.watched import Watched, verdicts_in
 from txraft.core.change import Change
 from txraft.core.errors import TwoHistories
 from txraft.monitoring import reports
-from txraft.monitoring.reports import Finding, ServerReport
+from txraft.monitoring.reports import ServerReport
 from txraft.monitoring.verdict import rough
 from txraft.node.diagnosis.reason import Reason
 from txraft.node.diagnosis.status import Inspector
@@ -284,7 +284,7 @@ def test_a_report_that_cannot_be_read_is_ignored(payload):
 
 def test_a_report_may_have_fields_of_a_later_release_and_any_text():
     assert reports.decode(b'{"term": 3, "later": [1]}') == ServerReport(term=3)
-    report = ServerReport(findings=(Finding("disk_full", "/data/\udcff" + "x" * 10**6),))
+    report = ServerReport(findings=(Reason("disk_full", "/data/\udcff" + "x" * 10**6, grace_s=5),))
     assert reports.decode(reports.encode(report)) == report
 
 

@@ -17,6 +17,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
+from txraft.node.diagnosis.reason import Reason
 from txraft.sessions import comparisons as c
 
 _RUNS = [
@@ -109,7 +110,7 @@ SERVER_REPORT = reports.ServerReport(
     snapshot_index=62,
     uptime_s=1.5,
     clients=63,
-    findings=(reports.Finding("disk_full", "The disk is full.", "s2", True),),
+    findings=(Reason("disk_full", "The disk is full.", "s2", True),),
     down={"s3": reports.Absence("connection refused", 2.5, "it has stopped")},
     lags={"s2": 64},
     writes_per_s=3.5,

@@ -9,7 +9,7 @@ import attrs
 
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
-from txraft.monitoring.reports import Absence, Finding, ServerReport
+from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
@@ -302,7 +302,7 @@ class _Grace:
         """Whether any reason has been there lately."""
         return bool(self._lasted_s)
 
-    def lasting(self, reasons: Iterable[Reason], passed_s: float) -> tuple[Finding, ...]:
+    def lasting(self, reasons: Iterable[Reason], passed_s: float) -> tuple[Reason, ...]:
         """Return what counts of the reasons that are there now, `passed_s` after the last call."""
         reasons = list(reasons)
         at_once = [reason for reason in reasons if not reason.grace_s]
@@ -319,8 +319,7 @@ class _Grace:
             if key in self._counting or self._lasted_s[key] >= reason.grace_s:
                 self._counting[key] = reason
         worse = {(reason.code, reason.server_id) for reason in at_once}
-        counted = [*at_once, *(reason for key, reason in self._counting.items() if key not in worse)]
-        return tuple(Finding(reason.code, reason.sentence, reason.server_id, reason.is_out) for reason in counted)
+        return (*at_once, *(reason for key, reason in self._counting.items() if key not in worse))
 
 
 def _why_down(link: str) -> str:

@@ -7,8 +7,12 @@ A reader ignores fields that it doesn't know. A later release may add fields, wi
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import attrs
 import msgspec
+
+from txraft.node.diagnosis.reason import Reason
 
 MAX_REPORT_BYTES = 1 << 18
 MAX_SENTENCE = 1000
@@ -18,18 +22,9 @@ def _sendable(text: str) -> str:
     return text[:MAX_SENTENCE].encode(errors="replace").decode()
 
 
-@attrs.frozen
-class Finding:
-    """
-    A `Reason` that has lasted long enough to count.
-
-    :ivar server_id: the server that it is about; empty for the one that reports it.
-    """
-
-    code: str
-    sentence: str = attrs.field(converter=_sendable)
-    server_id: str = ""
-    is_out: bool = False
+def _sendable_reasons(reasons: Iterable[Reason]) -> tuple[Reason, ...]:
+    # Without `grace_s`, which is over. The verdict merges equal reasons of several servers.
+    return tuple(Reason(each.code, _sendable(each.sentence), each.server_id, each.is_out) for each in reasons)
 
 
 @attrs.frozen
@@ -51,6 +46,7 @@ class ServerReport:
     One moment of one server.
 
     :ivar clients: how many are connected; None if the service for clients doesn't say.
+    :ivar findings: the reasons that have lasted long enough to count. Their `grace_s` isn't sent.
     :ivar down: voters that the leader doesn't hear. Without a leader, those that this server has no link to.
     :ivar lags: of a leader: how many entries each member lacks.
     :ivar writes_per_s: proposals that this server answered in the last second. A leader answers all of the cluster's.
@@ -64,7 +60,7 @@ class ServerReport:
     snapshot_index: int = 0
     uptime_s: float = 0.0
     clients: int | None = None
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[Reason, ...] = attrs.field(default=(), converter=_sendable_reasons)
     down: dict[str, Absence] = attrs.field(factory=dict)
     lags: dict[str, int] = attrs.field(factory=dict)
     writes_per_s: float = 0.0
@@ -74,7 +70,10 @@ class ServerReport:
 
 def encode(report: ServerReport) -> bytes:
     """Return the payload of a `Report` message."""
-    return msgspec.json.encode(report)
+    fields = msgspec.to_builtins(report)
+    for finding in fields["findings"]:
+        del finding["grace_s"]
+    return msgspec.json.encode(fields)
 
 
 def decode(payload: bytes) -> ServerReport | None:

@@ -12,7 +12,8 @@ from collections.abc import Iterator, Mapping
 import attrs
 
 from txraft.core.membership import Membership
-from txraft.monitoring.reports import Absence, Finding, ServerReport
+from txraft.monitoring.reports import Absence, ServerReport
+from txraft.node.diagnosis.reason import Reason
 from txraft.node.diagnosis.why import count_down, outlook, spare_voters
 
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
@@ -163,7 +164,7 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
 
 def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:
     """Yield the findings of all servers, those that stop a server first. What several servers say comes once."""
-    said: dict[Finding, list[str]] = {}
+    said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
             is_known = finding.code in _FOLLOW_FROM_DOWN and finding.server_id in down
