@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import Enum, auto
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -403,6 +404,30 @@ CONNECTING = "connecting"
 
 REFUSED = "refused by the peer: "
 """Begins the status of a link, and the result of `PeerTransport.probe`, if the other server refuses the handshake."""
+
+
+class LinkState(Enum):
+    """What the text of `ITransport.link_status` tells people, for txraft's own code. It isn't public."""
+
+    CONNECTED = auto()
+    CONNECTING = auto()
+    """The first attempt is still pending."""
+    UNREACHABLE = auto()
+    """There is no TCP connection."""
+    SILENT = auto()
+    """TCP has connected, but the peer doesn't answer."""
+    CLOSED = auto()
+    """The connection has ended without an explanation."""
+    REFUSED = auto()
+    """The peer runs, but one side doesn't accept the other. The text of the status explains why."""
+
+
+@attrs.frozen
+class LinkDiagnosis:
+    """:ivar cause: why the peer is unreachable, such as "Connection refused". Empty in other states."""
+
+    state: LinkState
+    cause: str = ""
 
 
 class ITransport(Interface):

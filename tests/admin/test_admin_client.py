@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from tests.support.admin_stub import Reply, SimulatedServers, StubServers, refusal
 from txraft.admin.cli import tables
-from txraft.admin.client import TIMED_OUT, AdminClient, Asker, ErrorResponse
+from txraft.admin.client import AdminClient, Asker, ErrorResponse
 from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, OutcomeUnknown, UserRefused
 from txraft.testing.world.cluster import Cluster
@@ -234,7 +234,7 @@ class OutcomeTests(ClientTestCase):
             asked = ask()
             self.assertNoResult(asked)
             clock.pump([0.5] * 20)
-            self.assertEqual(str(self.failureResultOf(asked, NoAnswer).value), f"no answer from {A}: {TIMED_OUT}")
+            self.assertEqual(str(self.failureResultOf(asked, NoAnswer).value), f"no answer from {A}: timeout")
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_an_answer_of_another_program_is_a_bad_answer(self) -> None:

@@ -20,8 +20,7 @@ from tests.support.raftctl import A, B, OperatingTestCase, Terminal, member
 from txraft.admin.cli import membership, raftctl, reconfigure, user
 from txraft.admin.cli.connection import Target, find_target
 from txraft.admin.cli.screen import ProgressLine, Screen
-from txraft.admin.client import CLOSED
-from txraft.admin.problems import NoAnswer
+from txraft.admin.problems import NoAnswer, Silence
 from txraft.errors import ChangeRefused, ConfigError, NotLeader
 
 
@@ -45,7 +44,7 @@ class EndTests(OperatingTestCase):
 
     def test_a_closed_connection_hints_at_the_wrong_port(self) -> None:
         for port, is_told in (("29922", True), ("29998", False)):
-            closed = NoAnswer(f"a:{port}", CLOSED)
+            closed = NoAnswer(f"a:{port}", Silence.CLOSED)
             self.end(lambda client, screen, closed=closed: fail(closed))
             self.assertEqual(f"Check that a:{port} is an admin port" in self.err.getvalue(), is_told)
 

@@ -39,8 +39,10 @@ from txraft.admin.problems import (
     Kind,
     NoAnswer,
     Problem,
+    Silence,
     Unreachable,
     as_sentence,
+    has_timed_out,
     problem_of,
 )
 from txraft.compat.renamed import also_takes
@@ -69,12 +71,6 @@ PAUSE_S = 0.25
 
 POLL_S = 0.5
 """Seconds between two requests for the progress of a change."""
-
-TIMED_OUT = "timeout"
-"""The reason in `NoAnswer` and `Interrupted` if a server was silent for too long."""
-
-CLOSED = "the connection was closed"
-"""The reason in `NoAnswer` and `Interrupted` if a server has closed the connection."""
 
 MAX_ANSWER_BYTES = 64 << 20
 """The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
@@ -445,7 +441,7 @@ class AdminClient:
                 # A token of one cluster means nothing in another.
                 is_void = "token" in body and before not in ({}, self._cluster)
                 return answer | {"is_held": False} if is_void else answer
-            passing = [each for each in failures if problem_in(each).code in _PASSING or str(each).endswith(TIMED_OUT)]
+            passing = [each for each in failures if problem_in(each).code in _PASSING or has_timed_out(each)]
             # Before the first answer, the addresses or the token are probably wrong.
             if clock.seconds() >= give_up_at or not (passing or self._cluster):
                 # A server that runs tells more than one that is down.
@@ -635,9 +631,9 @@ class AdminClient:
             return await answer
         except CancelledError:
             if is_silent and download is not None and download.size is not None:
-                raise Interrupted(server, download.received, download.size, TIMED_OUT) from None
+                raise Interrupted(server, download.received, download.size, Silence.TIMED_OUT) from None
             if is_silent:
-                raise NoAnswer(server, TIMED_OUT) from None
+                raise NoAnswer(server, Silence.TIMED_OUT) from None
             raise
         finally:
             watching.cancel()
@@ -858,11 +854,11 @@ async def _typed(server: str, exchange: Deferred[Answer], download: Download | N
     except _NOT_CONNECTED as error:
         raise Unreachable(server, _words(error)) from error
     except _NOT_ANSWERED as error:
+        silence = _silence(error)
         if download is not None and download.size is not None:
-            raise Interrupted(server, download.received, download.size, _words(error)) from error
+            raise Interrupted(server, download.received, download.size, silence or _words(error)) from error
         # Either the connection failed, or the server sent something wrong.
-        kind = NoAnswer if isinstance(_innermost(error), ConnectionClosed | DeferredTimeout) else BadAnswer
-        raise kind(server, _words(error)) from error
+        raise (NoAnswer(server, silence) if silence else BadAnswer(server, _words(error))) from error
 
 
 def read_answer(server: str, status: int, body: bytes) -> Answer:
@@ -897,12 +893,15 @@ def _innermost(error: BaseException) -> BaseException:
     return reasons[0].value if reasons else error
 
 
-def _words(error: BaseException) -> str:
+def _silence(error: BaseException) -> Silence | None:
     innermost = _innermost(error)
     if isinstance(innermost, DeferredTimeout):
-        return TIMED_OUT
-    if isinstance(innermost, ConnectionClosed):
-        return CLOSED
+        return Silence.TIMED_OUT
+    return Silence.CLOSED if isinstance(innermost, ConnectionClosed) else None
+
+
+def _words(error: BaseException) -> str:
+    innermost = _innermost(error)
     if not isinstance(error, _NOT_CONNECTED):
         is_of_tls = bool(innermost.args) and isinstance(innermost.args[0], list)
         return why_lost(Failure(innermost)) if is_of_tls else "it does not speak HTTP"

@@ -34,6 +34,7 @@ from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, NodeStatus, RaftNode
+from txraft.node.diagnosis.status import LINKED
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.snapshots.forking import IForker
@@ -453,11 +454,10 @@ class Operations:
 
     def _absent(self) -> set[str]:
         """Return the members that aren't connected, or have been silent for an election timeout."""
-        links = ("connected", "this server")
         return {
             member.server_id
             for member in self.node.status().members
-            if member.link not in links or self._is_silent(member)
+            if member.link not in LINKED or self._is_silent(member)
         }
 
     def _read_change(

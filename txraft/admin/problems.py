@@ -6,6 +6,8 @@ Each kind of exception has an error code for programs, an HTTP status, raftcore'
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 import attrs
 
 from txraft import errors
@@ -84,12 +86,24 @@ class Unreachable(TxraftError):
         self.server = server
 
 
+class Silence(StrEnum):
+    """Why an answer is missing."""
+
+    TIMED_OUT = "timeout"
+    CLOSED = "the connection was closed"
+
+
 class NoAnswer(TxraftError):
     """The admin port `server` got the request, and didn't answer. The outcome is unknown."""
 
-    def __init__(self, server: str, why: str) -> None:
+    def __init__(self, server: str, why: Silence) -> None:
         super().__init__(f"no answer from {server}: {why}")
-        self.server = server
+        self.server, self.why = server, why
+
+
+def has_timed_out(error: TxraftError) -> bool:
+    """Return whether a server has kept a request for too long. A server without a majority does that, too."""
+    return isinstance(error, NoAnswer) and error.why is Silence.TIMED_OUT
 
 
 class BadAnswer(TxraftError):

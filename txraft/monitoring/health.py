@@ -13,8 +13,9 @@ from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
-from txraft.node.diagnosis.status import MachineStatus
+from txraft.node.diagnosis.status import LINKED, VOTING, MachineStatus
 from txraft.node.diagnosis.why import silent_voters
+from txraft.seams import LinkDiagnosis, LinkState
 
 FRESH_S = 3.0
 """A peer's report counts for this long. Peers send one each second."""
@@ -22,8 +23,13 @@ FRESH_S = 3.0
 MANY_LEADERS = 6
 """So many leaders within a minute are a problem. A rolling restart has fewer."""
 
-_LINKED = ("connected", "this server")
-_REFUSED = "handshake refused"
+_WHY_DOWN = {
+    LinkState.CONNECTED: "no answer to the leader",
+    LinkState.CONNECTING: "connecting",
+    LinkState.SILENT: "no answer",
+    LinkState.CLOSED: "connection closed",
+    LinkState.REFUSED: "handshake refused",
+}
 
 
 @attrs.frozen
@@ -214,7 +220,7 @@ class Health:
             member.server_id: member
             for member in status.members
             if raft.membership.is_voter(member.server_id)
-            and (member.server_id in silent or (by_link and member.link not in _LINKED))
+            and (member.server_id in silent or (by_link and member.link not in LINKED))
         }
         self._down_since = {server_id: self._down_since.get(server_id, now) for server_id in down}
         return {
@@ -222,8 +228,9 @@ class Health:
         }
 
     def _absence(self, member: MemberStatus, for_s: float) -> Absence:
-        why = _why_down(member.link)
-        if why == _REFUSED:
+        link = self.node.inspector.link(member.server_id)
+        why = _why_down(link)
+        if link.state is LinkState.REFUSED:
             return Absence(why, for_s, _as_sentence(member.link))
         if failure := self._failures.get(member.server_id):
             return Absence("stopped by itself", for_s, _as_sentence(failure))
@@ -232,11 +239,11 @@ class Health:
     def _slow_reasons(self, status: NodeStatus, down: Mapping[str, Absence], now: float) -> Iterator[Reason]:
         """Yield what blocks nothing now, but shows over time."""
         for member in status.members:
-            if member.link in _LINKED or member.server_id in down:
+            if member.link in LINKED or member.server_id in down:
                 continue
             absence = self._absence(member, 0)
             server_id, why = member.server_id, absence.detail.rstrip(".") or absence.why
-            if member.role.startswith("voter"):
+            if member.role in VOTING:
                 sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
                 yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S)
             elif member.role == "learner" and status.role == "leader":
@@ -259,7 +266,7 @@ class Health:
         absence, report = down.get(server_id), known.get(server_id)
         about = [each for each in verdict.problems if server_id in each.server_ids and each.code != "no_leader"]
         # Only the leader watches learners.
-        is_absent = not member.role.startswith("voter") and member.link not in _LINKED
+        is_absent = member.role not in VOTING and member.link not in LINKED
         if absence is not None or is_absent:
             state = "down"
         else:
@@ -269,7 +276,7 @@ class Health:
             address=member.address,
             role="leader" if server_id == leader_id else member.role,
             state=state,
-            why_down=absence.why if absence else _why_down(member.link) if is_absent else "",
+            why_down=absence.why if absence else _why_down(self.node.inspector.link(server_id)) if is_absent else "",
             down_s=absence.for_s if absence else None,
             version=member.version,
             client_address=member.client_address,
@@ -322,18 +329,9 @@ class _Grace:
         return (*at_once, *(reason for key, reason in self._counting.items() if key not in worse))
 
 
-def _why_down(link: str) -> str:
-    """Return the state of a link in few words: "cannot connect: Connection refused" becomes "connection refused"."""
-    if link in _LINKED:
-        return "no answer to the leader"
-    if link.startswith(("no answer", "no handshake")):
-        return "no answer"
-    if link.startswith(("Connection was", "Connection to the other side was")):
-        return "connection closed"
-    if link.startswith("cannot connect: ") or " " not in link:
-        return link.removeprefix("cannot connect: ").lower()
-    # The server runs, but one side doesn't accept the other. `link` has a whole explanation.
-    return _REFUSED
+def _why_down(link: LinkDiagnosis) -> str:
+    """Say in a few words why a member is down, such as "connection refused"."""
+    return link.cause.lower() if link.state is LinkState.UNREACHABLE else _WHY_DOWN[link.state]
 
 
 def _as_sentence(text: str) -> str:

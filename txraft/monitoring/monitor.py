@@ -13,6 +13,7 @@ from twisted.logger import Logger, LogLevel
 from txraft.monitoring import reports
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE
+from txraft.node.diagnosis.status import VOTING
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.25
@@ -199,4 +200,4 @@ class Monitor(Periodic):
 
 
 def _place(role: str) -> str:
-    return "voter" if role == "leader" or role.startswith("voter") else role
+    return "voter" if role == "leader" or role in VOTING else role

@@ -7,6 +7,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 
 from twisted.application.internet import backoffPolicy
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import IAddress, IDelayedCall, IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -18,6 +19,7 @@ from txraft.formats.codec import Hello, decode_hello
 from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
 from txraft.net.tcp import TLS_HANDSHAKE, allow_long_reads, certificate_of, tune, why_lost, why_not_connected
+from txraft.seams import LinkState
 
 CONNECT_S = 5.0
 """Timeout of one attempt to connect, including name resolution."""
@@ -61,6 +63,7 @@ class Link(Protocol):
     :ivar closed: a Deferred that fires when the connection is closed.
     :ivar handshake_s: timeout of the handshake. Set it before the connection is made.
     :ivar has_timed_out: whether there was no handshake in this time.
+    :ivar end_state: the kind of reason that `ended` gets.
     """
 
     transport: Any
@@ -72,6 +75,7 @@ class Link(Protocol):
         self.is_up = False
         self.handshake_s = HANDSHAKE_S
         self.has_timed_out = False
+        self.end_state = LinkState.REFUSED
         self._splitter = Splitter(MAX_HELLO_BYTES)
         self._timeout: IDelayedCall | None = None
         self._reason = ""
@@ -163,12 +167,17 @@ class Link(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._cancel_timeout()
-        self._reason, self.is_up = self._reason or why_lost(reason, self.transport), False
+        self.is_up = False
+        if not self._reason:
+            self._reason = why_lost(reason, self.transport)
+            # If TLS has failed, `why_lost` has an explanation of its own, and a restart of the peer wouldn't help.
+            if reason.check(ConnectionDone, ConnectionLost) and self._reason == reason.getErrorMessage():
+                self.end_state = LinkState.CLOSED
         self.ended(self._reason)
         self.closed.callback(None)
 
     def _time_out(self) -> None:
-        self.has_timed_out = True
+        self.has_timed_out, self.end_state = True, LinkState.SILENT
         self.close(f"no handshake within {self.handshake_s:g} s")
 
     def _cancel_timeout(self) -> None:
@@ -180,7 +189,7 @@ def impostor_refusal(transport: Any, server_id: str) -> str | None:
     """
     Return why a peer isn't the server that it claims to be, or None if its certificate names that server.
 
-    Without TLS, nothing proves who the peer is. A server that refuses a stranger doesn't say its id.
+    Without TLS, nothing proves who the peer is. A server that refuses an unknown peer doesn't say its id.
     """
     certificate = certificate_of(transport)
     if certificate is None or not server_id:

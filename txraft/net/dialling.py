@@ -16,8 +16,8 @@ from txraft.formats.codec import Hello, encode_message
 from txraft.formats.framing import frame
 from txraft.net.connections import CONFIRMATION, CONNECTED, HAS_JOINED, Dialler, Link, LinkLogger
 from txraft.net.handshake import MAX_HELLO_BYTES, Registry, refusal_in, wrong_server
-from txraft.net.tcp import write_now
-from txraft.seams import CONNECTING
+from txraft.net.tcp import why_not_connected, write_now
+from txraft.seams import CONNECTING, LinkDiagnosis, LinkState
 
 SILENCE_S = 1.0
 """
@@ -36,6 +36,7 @@ class Peer(Dialler["DialledLink"]):
     Keeps a link to one server, and dials again whenever the link is down.
 
     :ivar status: "connected", "connecting", or why there is no link.
+    :ivar diagnosis: the same for programs.
     :ivar when_answered: called after each attempt, whether it succeeded or failed.
     :ivar dropped_messages: messages that were too large, or found the queue full. Those sent while the link is down
         don't count.
@@ -58,7 +59,7 @@ class Peer(Dialler["DialledLink"]):
         self.server_id = server_id
         self.address = address
         self.registry = registry
-        self.status = CONNECTING
+        self.status, self.diagnosis = CONNECTING, LinkDiagnosis(LinkState.CONNECTING)
         self.when_answered: Callable[[], None] = lambda: None
         self.dropped_messages = 0
         self.max_queue_bytes = max_queue_bytes
@@ -118,7 +119,7 @@ class Peer(Dialler["DialledLink"]):
         """The handshake has succeeded."""
         self.registry.learn(hello)
         self.registry.refusal = ""
-        self.status = CONNECTED
+        self.status, self.diagnosis = CONNECTED, LinkDiagnosis(LinkState.CONNECTED)
         self._logger.log(self._name, self.status)
         self.when_answered()
 
@@ -130,11 +131,14 @@ class Peer(Dialler["DialledLink"]):
         # After a timeout, it has waited long enough.
         if link.was_stable or link.has_timed_out:
             self._failures = 0
+        self.diagnosis = LinkDiagnosis(link.end_state)
         self._down(reason)
 
     def _not_connected(self, failure: Failure) -> None:
         if failure.check(ConnectTimeout):
             self._failures = 0
+        if not self._is_stopped:
+            self.diagnosis = LinkDiagnosis(LinkState.UNREACHABLE, why_not_connected(failure.value))
         super()._not_connected(failure)
 
     def _down(self, reason: str) -> None:
@@ -195,6 +199,7 @@ class DialledLink(Link):
             return
         self._silent_checks += 1
         if self._silent_checks > SILENCE_CHECKS:
+            self.end_state = LinkState.SILENT
             self.cut(f"no answer for {SILENCE_S:g} s")
         else:
             self._check_later()

@@ -30,7 +30,17 @@ from txraft.net.handshake import MAX_STRANGERS, Registry
 from txraft.net.probing import REACHABLE, probe
 from txraft.net.snapshot_links import AcceptSnapshot, SnapshotTransfer
 from txraft.net.tcp import listen_now
-from txraft.seams import CONNECTING, Addresses, Identity, ISnapshotReader, ITransport, Snapshot, Timing
+from txraft.seams import (
+    CONNECTING,
+    Addresses,
+    Identity,
+    ISnapshotReader,
+    ITransport,
+    LinkDiagnosis,
+    LinkState,
+    Snapshot,
+    Timing,
+)
 
 also_has_names_of(__name__, "txraft.net.accepting", "txraft.net.dialling", "txraft.net.probing")
 
@@ -200,6 +210,11 @@ class PeerTransport:
     def link_status(self, server_id: str) -> str:
         peer = self._peers.get(server_id)
         return "not a peer" if peer is None else peer.status
+
+    def diagnose_link(self, server_id: str) -> LinkDiagnosis:
+        """Return what `link_status` says, for programs."""
+        peer = self._peers.get(server_id)
+        return LinkDiagnosis(LinkState.REFUSED) if peer is None else peer.diagnosis
 
     @property
     def refusal(self) -> str:

@@ -18,6 +18,7 @@ from txraft.admin.cli import connection
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client import AdminClient, Answer, ErrorResponse, problem_in
 from txraft.admin.problems import BadArgument, CallUnknown, NotFound
+from txraft.compat.sentences import lacks_route
 from txraft.errors import TxraftError
 from txraft.typed.description import quoted, suggestion
 from txraft.typed.json_values import printable
@@ -77,7 +78,7 @@ def _needing_0_4() -> Iterator[None]:
     try:
         yield
     except ErrorResponse as error:
-        if error.code == "not_found" and str(error).startswith("unknown path"):
+        if lacks_route(error.code, str(error)):
             raise NotFound("this command needs txraft 0.4 on the server; upgrade it") from None
         raise
 

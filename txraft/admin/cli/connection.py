@@ -22,9 +22,9 @@ from twisted.internet.defer import CancelledError, Deferred
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import CLOSED, DEFAULT_PORT, AdminClient, Asker, Endpoints
+from txraft.admin.client import DEFAULT_PORT, AdminClient, Asker, Endpoints
 from txraft.admin.private_files import read_token
-from txraft.admin.problems import NoAnswer
+from txraft.admin.problems import NoAnswer, Silence
 from txraft.config.keys import KEYS, Config
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
@@ -302,7 +302,7 @@ def carry_out(work: Work, target: Target, screen: Screen, http: Any, clock: Any,
             return await work(client, screen)
         except TxraftError as error:
             screen.failed(error)
-            if isinstance(error, NoAnswer) and str(error).endswith(CLOSED):
+            if isinstance(error, NoAnswer) and error.why is Silence.CLOSED:
                 _explain_closed(error.server, target, screen)
             return 1
 

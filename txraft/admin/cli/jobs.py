@@ -15,6 +15,7 @@ from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client import Answer, problem_in
 from txraft.admin.problems import BadRequest
+from txraft.compat.sentences import lacks_field
 from txraft.errors import TxraftError
 
 MAX_COLUMNS = 60
@@ -81,7 +82,7 @@ def run(options: argparse.Namespace) -> int:
             return await _do(client, screen, action, given)
         except TxraftError as error:
             code = problem_in(error).code
-            if code == "not_found" or (code == "bad_request" and options.force and "force" in str(error)):
+            if code == "not_found" or (options.force and lacks_field(code, str(error), "force")):
                 raise BadRequest(f"{error}; this needs a later release of txraft on the server") from None
             if code not in ("no_answer", "outcome_unknown") or action not in ("put", "cancel") or options.json:
                 raise

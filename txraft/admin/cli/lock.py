@@ -25,8 +25,8 @@ from txraft.admin.cli import client_port, connection
 from txraft.admin.cli.client_port import Client
 from txraft.admin.cli.screen import Screen
 from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
-from txraft.admin.client import PAUSE_S, TIMED_OUT, Answer, problem_in
-from txraft.admin.problems import NoAnswer
+from txraft.admin.client import PAUSE_S, Answer, problem_in
+from txraft.admin.problems import NoAnswer, has_timed_out
 from txraft.config.sources import TOKEN_VARIABLE
 from txraft.errors import TxraftError
 
@@ -144,7 +144,7 @@ class _LockScreen(Screen):
 
 def _reason(error: TxraftError) -> str:
     hint = "; the cluster may have no majority, see `raftctl health`"
-    return f"{error}{hint if str(error).endswith(TIMED_OUT) else ''}"
+    return f"{error}{hint if has_timed_out(error) else ''}"
 
 
 def run(options: argparse.Namespace) -> int:

@@ -8,6 +8,7 @@ import attrs
 
 from txraft import __version__
 from txraft.compat.renamed import also_takes
+from txraft.compat.sentences import diagnose_link
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -20,8 +21,16 @@ from txraft.node.peer_versions import Upgrades
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
-from txraft.seams import ILogStore, StorageStatus
+from txraft.seams import ILogStore, LinkDiagnosis, LinkState, StorageStatus
 from txraft.sessions.table import SessionTable
+
+LINKED = ("connected", "this server")
+"""The values of `MemberStatus.link` for a member that this server can talk to."""
+
+_OUTGOING = "voter until the change is committed"
+
+VOTING = ("voter", _OUTGOING)
+"""The values of `MemberStatus.role` for a member that has a vote."""
 
 
 @attrs.frozen
@@ -199,6 +208,12 @@ class Inspector:
         code = self.sessions.comparisons.code
         return MachineStatus(self.upgrades.title, self.upgrades.active_version, code.fingerprint if code else "")
 
+    def link(self, server_id: str) -> LinkDiagnosis:
+        """Return the field `link` of a member, for programs."""
+        if server_id == self.server.settings.server_id:
+            return LinkDiagnosis(LinkState.CONNECTED)
+        return diagnose_link(self.server.transport, server_id)
+
     def glance(self) -> object:
         """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
         server, raft = self.server, self.server.live_raft()
@@ -274,7 +289,7 @@ def _catching_up(raft: Raft, leader: Leader) -> list[CatchingUp]:
 
 def _kind(membership: Membership, server_id: str) -> str:
     if membership.outgoing and server_id not in membership.voters and server_id in membership.outgoing:
-        return "voter until the change is committed"
+        return _OUTGOING
     if membership.is_voter(server_id):
         return "voter"
     return "catching up" if server_id in membership.next_voters else "learner"
