@@ -16,8 +16,8 @@ from tests.support.coordinated import ESCAPES, Site
 from tests.support.http import started
 from txraft import Machine, command
 from txraft.admin import coordination
+from txraft.admin.asking import ErrorResponse
 from txraft.admin.cli import lock, raftctl
-from txraft.admin.client import ErrorResponse
 from txraft.admin.problems import Unreachable
 from txraft.config.sources import from_environment
 from txraft.parts import Coordinator, Jobs, Locks

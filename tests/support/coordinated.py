@@ -8,10 +8,11 @@ from twisted.internet.defer import Deferred
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
+from txraft.admin.asking import Asker
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.client_port import PortClient
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient, Asker
+from txraft.admin.client import AdminClient
 from txraft.parts import Coordinator
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import decode_outcome, encode_call

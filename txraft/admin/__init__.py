@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 from txraft.compat.moved import also_has_names_of
 
 if TYPE_CHECKING:
-    from txraft.admin.client import AdminClient, Asker, Download, ErrorResponse
+    from txraft.admin.asking import Asker, Download, ErrorResponse
+    from txraft.admin.client import AdminClient
 
 __all__ = ["AdminClient", "Asker", "Download", "ErrorResponse"]
 

@@ -1,67 +1,26 @@
 """
 The HTTP client for the admin ports of a cluster.
 
-`AdminClient` knows several servers, finds the leader, and repeats requests where that is safe. `Asker` sends a single
-request to a single server, and turns everything that can go wrong into an exception of `txraft.admin.problems`.
+`AdminClient` knows several servers, finds the leader, and repeats requests where that is safe. `failover` has the rules
+for that, and `asking` sends each single request.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
-import typing
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from urllib.parse import urlencode
 
-import attrs
-import treq
-from hyperlink import EncodedURL
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.endpoints import HostnameEndpoint
-from twisted.internet.error import ConnectError, ConnectionClosed, DNSLookupError
-from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
-from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
-from twisted.web.client import URI, RequestGenerationFailed, RequestTransmissionFailed, ResponseDone, ResponseFailed
-from twisted.web.iweb import IAgentEndpointFactory
-from zope.interface import implementer
 
-from txraft.admin.http import FILE_TYPE
-from txraft.admin.problems import (
-    KINDS_BY_CODE,
-    BadAnswer,
-    BadRequest,
-    CallUnknown,
-    Interrupted,
-    Kind,
-    NoAnswer,
-    Problem,
-    Silence,
-    Unreachable,
-    as_sentence,
-    has_timed_out,
-    problem_of,
-)
+from txraft.admin.asking import Answer, Asker, Download, ErrorResponse, read_address
+from txraft.admin.failover import ATTEMPTS, AnyLockServer, AnyMember, BestVerdict, EachOnce, TheLeader, Unavailable
+from txraft.admin.problems import BadRequest, Interrupted, NoAnswer, Silence, Unreachable
+from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
 from txraft.errors import NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
-from txraft.net.tcp import tune, why_lost, why_not_connected
-
-Answer = dict[str, Any]
-"""A JSON object."""
-
-DEFAULT_PORT = 29998
-
-CONNECT_TIMEOUT_S = 5.0
-
-VANISHED_S = 60
-"""A connection ends if the server's system has answered nothing for so long."""
-
-ATTEMPTS = 20
-"""Attempts to make one request, on all servers together."""
 
 RETURN_S = 15.0
 """Seconds for which a rebuild waits for a server that is down. It may just be restarting."""
@@ -72,73 +31,8 @@ PAUSE_S = 0.25
 POLL_S = 0.5
 """Seconds between two requests for the progress of a change."""
 
-MAX_ANSWER_BYTES = 64 << 20
-"""The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
-
-_RETRIED = {"not_leader", "quarantined", "stopped", "change_under_way", "outcome_unknown"}
-"""
-Error codes after which a request is repeated.
-
-Repeating is safe even if the first attempt took effect, because each request names the wanted state of the cluster.
-"""
-
-_NOT_HERE = {"not_leader", "quarantined", "stopped"}
-"""Error codes after which nothing was done, and another server may do it."""
-
-_PASSING = {*_RETRIED, "overloaded", "disk_full", "failed"}
-"""Error codes after which a request for a lock may succeed a little later."""
-
-_NOT_CONNECTED = (ConnectError, DNSLookupError)
-_NOT_ANSWERED = (
-    ResponseFailed,
-    RequestTransmissionFailed,
-    RequestGenerationFailed,
-    ConnectionClosed,
-    DeferredTimeout,
-)
-
-
-class ErrorResponse(TxraftError):
-    """
-    The server answered with an error: it refused the request, failed, or doesn't know the outcome.
-
-    :ivar is_repeated: whether an earlier attempt of the same request may have taken effect.
-    """
-
-    def __init__(self, problem: Problem) -> None:
-        super().__init__(problem.message)
-        self.problem = problem
-        self.is_repeated = False
-
-    @property
-    def code(self) -> str:
-        """The error code, one of those in `problems.KINDS`. Newer servers may have others."""
-        return self.problem.code
-
-
-def problem_in(error: TxraftError) -> Problem:
-    """Return the problem that the server reported, or the one that this client found."""
-    return error.problem if isinstance(error, ErrorResponse) else problem_of(error)
-
-
-def _leader_in(error: TxraftError) -> str | None:
-    """Return the admin port of the leader, if a server has named it in its refusal."""
-    return read_address(error.problem.facts.get("leader_admin_address")) if isinstance(error, ErrorResponse) else None
-
-
-class Download(typing.Protocol):
-    """Takes the file of a backup. An exception in one of its methods ends the request, which fails with it."""
-
-    received: int
-    """Bytes that have arrived."""
-    size: int | None
-    """Bytes in all; None before `begin`."""
-
-    def begin(self, size: int) -> None:
-        """A file of `size` bytes follows."""
-
-    def write(self, data: bytes) -> None:
-        """Take the next bytes of the file."""
+# Release 0.3 had both modules in one.
+also_has_names_of(__name__, "txraft.admin.asking")
 
 
 class AdminClient:
@@ -238,8 +132,7 @@ class AdminClient:
     def bootstrap(self) -> Deferred[Answer]:
         """Let the first server begin a new cluster without the missing ones. Fires with the members."""
         # No other server is tried: two of them that don't reach each other would begin two clusters.
-        self.last_asked = self._known[0]
-        return Deferred.fromCoroutine(self._held_open(self.last_asked, "/v1/bootstrap", {}))
+        return Deferred.fromCoroutine(self._held_open(self._servers[0], "/v1/bootstrap", {}))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
         """Make another voter the leader. Fires with the members once it leads."""
@@ -297,7 +190,7 @@ class AdminClient:
         except ErrorResponse as error:
             if path != "/v1/users/remove" or not error.is_repeated:
                 raise
-            answer = await self._asker.ask(self.last_asked, "GET", "/v1/users", timeout_s=self._timeout_s)
+            answer = await self._get(self.last_asked, "/v1/users")
             if body["name"] in [user["name"] for user in answer["users"]]:
                 raise
             # The first attempt has removed this user.
@@ -354,31 +247,8 @@ class AdminClient:
 
         :param is_once: repeat the request only if it is certain that nothing was done.
         """
-        clock, give_up_at = self._asker.clock, None
-        failures: dict[str, TxraftError] = {}
-        while True:
-            server = self.last_asked
-            try:
-                return await self._held_open(server, path, body, download, show)
-            except (NoAnswer, BadAnswer) as error:
-                if is_once:
-                    raise CallUnknown(error) from None
-                failures[server] = error
-            except (Unreachable, ErrorResponse) as error:
-                if isinstance(error, ErrorResponse) and error.code not in _NOT_HERE:
-                    raise
-                failures[server] = error
-            give_up_at = give_up_at or clock.seconds() + self._timeout_s
-            servers = [*filter(None, [_leader_in(failures[server])]), *self._known]
-            if untried := [each for each in servers if each not in failures]:
-                self.last_asked = untried[0]
-                continue
-            # A server that runs tells more than one that is down.
-            refusals = [each for each in failures.values() if isinstance(each, ErrorResponse)]
-            if not refusals or clock.seconds() >= give_up_at:
-                raise next(iter(refusals or failures.values()))
-            await deferLater(clock, PAUSE_S)
-            failures = {}
+        failover = AnyMember(self.last_asked, self._known, self._asker.clock.seconds, self._timeout_s, is_once)
+        return await self._ask(failover, lambda server: self._held_open(server, path, body, download, show))
 
     # -- jobs and locks
 
@@ -419,34 +289,21 @@ class AdminClient:
     async def _lock(self, path: str, body: Answer, attempt_s: float, patience_s: float) -> Answer:
         clock = self._asker.clock
         give_up_at = clock.seconds() + patience_s
-        while True:
-            failures: list[TxraftError] = []
-            before = self._cluster
-            attempts = [(server, before) for server in dict.fromkeys([self.last_asked, *self._known])]
-            for server, cluster in attempts:
-                try:
-                    answer = await self._asker.ask(server, "POST", path, body | cluster, attempt_s)
-                except TxraftError as error:
-                    if problem_in(error).code == "bad_request":
-                        raise
-                    failures.append(error)
-                    if (leader := _leader_in(error)) is not None and (leader, before) not in attempts:
-                        attempts.append((leader, before))
-                    if cluster and problem_in(error).code == "not_found" and server in self._servers:
-                        # If no member answers, the cluster at the user's address may be a restored or recovered one.
-                        attempts.append((server, {}))
-                    continue
-                self.last_asked, self._cluster = server, {"cluster_id": answer["cluster_id"]}
-                self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
-                # A token of one cluster means nothing in another.
-                is_void = "token" in body and before not in ({}, self._cluster)
-                return answer | {"is_held": False} if is_void else answer
-            passing = [each for each in failures if problem_in(each).code in _PASSING or has_timed_out(each)]
-            # Before the first answer, the addresses or the token are probably wrong.
-            if clock.seconds() >= give_up_at or not (passing or self._cluster):
-                # A server that runs tells more than one that is down.
-                raise min(failures, key=lambda each: (not isinstance(each, ErrorResponse), each not in passing))
-            await deferLater(clock, PAUSE_S)
+        failover = AnyLockServer(
+            # The server that has answered last comes first, so a renewal doesn't wait for one that is down.
+            known=lambda: [*dict.fromkeys([self.last_asked, *self._known()])],
+            given=self._servers,
+            cluster=lambda: self._cluster,
+            is_late=lambda: clock.seconds() >= give_up_at,
+        )
+        answer = await self._ask(
+            failover, lambda server: self._asker.ask(server, "POST", path, body | failover.cluster, attempt_s)
+        )
+        self.last_asked, self._cluster = failover.server, {"cluster_id": answer["cluster_id"]}
+        self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
+        # A token of one cluster means nothing in another.
+        is_void = "token" in body and failover.before not in ({}, self._cluster)
+        return answer | {"is_held": False} if is_void else answer
 
     # -- snapshots and backups
 
@@ -482,8 +339,7 @@ class AdminClient:
         await self._held_open(self.last_asked, "/v1/backup", {"at_least": index}, download)
 
     async def _snapshot(self, server: str | None) -> Answer:
-        self.last_asked = await self._admin_port_of(server)
-        return await self._held_open(self.last_asked, "/v1/snapshot", {})
+        return await self._held_open(await self._admin_port_of(server), "/v1/snapshot", {})
 
     # -- choose the server
 
@@ -507,40 +363,43 @@ class AdminClient:
                 return address
         raise NotLeader(None)
 
-    async def _anywhere(self, path: str) -> Answer:
-        failures: list[TxraftError] = []
-        servers = self._known
-        for server in servers:
-            self.last_asked = server
+    async def _ask(self, failover: EachOnce, send: Callable[[str], Awaitable[Answer]]) -> Answer:
+        """Send a request to one server after another, until one answers or `failover` gives up."""
+        while True:
             try:
-                return await self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
-            except (Unreachable, NoAnswer) as error:
-                failures.append(error)
-            except ErrorResponse as error:
-                if error.code != "quarantined":
-                    raise
-                # This server's state gives no results, as during a deployment.
-                failures.insert(0, error)
-                if (leader := _leader_in(error)) is not None and leader not in servers:
-                    servers.append(leader)
-        raise failures[0]
+                return await send(failover.server)
+            except TxraftError as error:
+                must_pause = failover.go_on(error)
+            if must_pause:
+                await deferLater(self._asker.clock, PAUSE_S)
+
+    def _get(self, server: str, path: str) -> Deferred[Answer]:
+        return self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
+
+    async def _anywhere(self, path: str) -> Answer:
+        def send(server: str) -> Deferred[Answer]:
+            self.last_asked = server
+            return self._get(server, path)
+
+        return await self._ask(EachOnce(self._known()), send)
 
     async def _health(self) -> Answer:
-        answers: dict[str, Answer] = {}
-        failures: dict[str, TxraftError] = {}
-        for server in self._known:
+        async def send(server: str) -> Answer:
             self.last_asked = server
-            try:
-                answers[server] = await self._asker.ask(server, "GET", "/v1/health", timeout_s=self._timeout_s)
-            except TxraftError as error:
-                failures[server] = error
-            else:
-                if answers[server]["verdict"]["state"] != "unavailable":
-                    return answers[server]
-        self.last_asked = next(iter(answers or failures))
-        if not answers:
-            raise failures[self.last_asked]
-        return answers[self.last_asked]
+            health = await self._get(server, "/v1/health")
+            if health["verdict"]["state"] == "unavailable":
+                raise Unavailable(server, health)
+            return health
+
+        # `last_asked` must name the server whose answer or failure the caller gets.
+        try:
+            return await self._ask(BestVerdict(self._known()), send)
+        except Unavailable as first:
+            self.last_asked = first.server
+            return first.health
+        except TxraftError:
+            self.last_asked = self._known()[0]
+            raise
 
     async def _members(self) -> Answer:
         answer = await self._anywhere("/v1/members")
@@ -549,7 +408,7 @@ class AdminClient:
         if address is None or address == self.last_asked:
             return answer
         try:
-            of_leader = await self._asker.ask(address, "GET", "/v1/members", timeout_s=self._timeout_s)
+            of_leader = await self._get(address, "/v1/members")
         except TxraftError as error:
             said = "refuses to answer" if isinstance(error, ErrorResponse) else "does not answer"
             self._note(f"The leader, {address}, {said} ({error}). Showing what {self.last_asked} knows.")
@@ -559,52 +418,12 @@ class AdminClient:
 
     async def _at_leader(self, path: str, body: Answer, download: Download | None = None) -> Answer:
         """Send a request to the leader. Repeat it until the outcome is known, or the download has begun."""
-        been: set[str] = set()
-        silent: set[str] = set()  # servers without an answer, since any server answered last
-        unknown: TxraftError | None = None
-        failure: TxraftError | None = None
-        server = self.last_asked
-        for _ in range(ATTEMPTS):
-            if server in been:
-                await deferLater(self._asker.clock, PAUSE_S)
-            been.add(server)
-            self.last_asked = server
-            try:
-                return await self._held_open(server, path, body, download)
-            except ErrorResponse as error:
-                if error.code not in _RETRIED:
-                    error.is_repeated = unknown is not None
-                    raise
-                failure = error
-                unknown = error if error.code == "outcome_unknown" else unknown
-            except Unreachable as error:
-                failure = error
-            except NoAnswer as error:
-                failure = unknown = error
-            silent = silent | {server} if isinstance(failure, Unreachable | NoAnswer) else set()
-            if silent >= {*self._known}:
-                break
-            server = self._next(server, failure)
-        assert failure is not None
-        # The last attempt may say that nothing was done, although an earlier one took effect.
-        raise unknown or failure
+        failover = TheLeader(self.last_asked, self._known, self._note)
+        return await self._ask(failover, lambda server: self._held_open(server, path, body, download))
 
-    @property
     def _known(self) -> list[str]:
-        """The servers that the caller named, then the members that these have named."""
+        """Return the servers that the caller named, then the members that these have named."""
         return [*self._servers, *(server for server in self._members_seen if server not in self._servers)]
-
-    def _next(self, server: str, failure: TxraftError) -> str:
-        """Return the server to ask after `server` has failed."""
-        if isinstance(failure, ErrorResponse) and failure.code in ("change_under_way", "outcome_unknown"):
-            return server
-        known = self._known
-        other = _leader_in(failure) or known[(known.index(server) + 1) % len(known) if server in known else 0]
-        if other != server:
-            # The other exceptions name the server already.
-            said = f"{server}: {failure}" if isinstance(failure, ErrorResponse) else as_sentence(str(failure))
-            self._note(f"{said}. Asking {other}.")
-        return other
 
     async def _held_open(
         self,
@@ -615,6 +434,7 @@ class AdminClient:
         show: Callable[[Answer], None] | None = None,
     ) -> Answer:
         """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
+        self.last_asked = server
         answer = self._asker.ask(server, "POST", path, body, download=download)
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
@@ -641,7 +461,7 @@ class AdminClient:
     async def _learn_members(self, server: str) -> None:
         """Ask while the server still answers. If it dies, the others know what became of a change."""
         if not self._members_seen:
-            answer = await self._asker.ask(server, "GET", "/v1/members", timeout_s=self._timeout_s)
+            answer = await self._get(server, "/v1/members")
             addresses = [read_address(member["admin_address"]) for member in answer["members"]]
             self._members_seen = [address for address in addresses if address is not None]
 
@@ -651,7 +471,7 @@ class AdminClient:
             await deferLater(self._asker.clock, POLL_S)
             try:
                 await self._learn_members(server)
-                show(await self._asker.ask(server, "GET", "/v1/progress", timeout_s=self._timeout_s))
+                show(await self._get(server, "/v1/progress"))
             except ErrorResponse:
                 continue
             except TxraftError:
@@ -667,242 +487,3 @@ def _member(members: Sequence[Answer], server: str, leader: Answer | None) -> An
     if server not in by_id:
         raise BadRequest(f"{server} is not a member of this cluster; the members are {', '.join(by_id) or 'unknown'}")
     return by_id[server]
-
-
-def read_address(text: object) -> str | None:
-    """Return the address of an admin port in canonical form, or None if `text` isn't an address."""
-    if not isinstance(text, str):
-        return None
-    try:
-        return format_address(*parse_address(text, DEFAULT_PORT))
-    except ValueError:
-        return None
-
-
-class Asker:
-    """Sends single requests to admin ports."""
-
-    def __init__(self, http: Any, clock: IReactorTime, token: str = "") -> None:
-        """
-        :param http: a `treq.client.HTTPClient`, or an object with the same `request`.
-        :param token: the secret in the servers' `admin_token_file`. Empty if they have none.
-        """
-        self.clock = clock
-        self._http = http
-        self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
-
-    @also_takes(saving="download")
-    def ask(
-        self,
-        server: str,
-        method: str,
-        path: str,
-        body: Answer | None = None,
-        timeout_s: float | None = None,
-        download: Download | None = None,
-    ) -> Deferred[Answer]:
-        """
-        Send one request to the admin port `server`, `host:port`. Fires with the answer.
-
-        With `download`, a file in the answer goes there, and the Deferred fires with an empty dict.
-
-        Fails with `Unreachable` (the server didn't get the request), `ErrorResponse`, `NoAnswer` (the outcome is
-        unknown), `Interrupted` (the download had begun), `BadAnswer`, or `CancelledError`.
-
-        :param timeout_s: seconds until the request fails. None means no limit.
-        """
-        exchange = _cancellable(Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
-        if timeout_s is not None:
-            exchange.addTimeout(timeout_s, self.clock)
-        return Deferred.fromCoroutine(_typed(server, exchange, download))
-
-    async def _exchange(
-        self, server: str, method: str, path: str, body: Answer | None, download: Download | None
-    ) -> Answer:
-        response = await self._http.request(
-            method,
-            _url(server, path),
-            headers=self._headers,
-            # A redirect could send the token to a stranger. The leader's address comes in the JSON instead.
-            allow_redirects=False,
-            unbuffered=True,
-            reactor=self.clock,
-            **({} if body is None else {"json": body}),
-        )
-        if download is not None and response.code == 200:
-            await _save(server, response, download)
-            return {}
-        chunks: list[bytes] = []
-
-        def collect(chunk: bytes) -> None:
-            chunks.append(chunk)
-            if sum(map(len, chunks)) > MAX_ANSWER_BYTES:
-                raise BadAnswer(server, f"more than {MAX_ANSWER_BYTES} bytes")
-
-        await treq.collect(response, collect)
-        return read_answer(server, response.code, b"".join(chunks))
-
-
-@implementer(IAgentEndpointFactory)
-@attrs.frozen
-class Endpoints:
-    """
-    Makes the connections for a `twisted.web.client.Agent`, and has the system check them while nothing is sent.
-
-    A server answers some requests after minutes, and firewalls forget a connection that is silent for so long.
-
-    :param secure: returns the endpoint that adds TLS to another one.
-    """
-
-    reactor: Any
-    secure: Callable[[IStreamClientEndpoint], IStreamClientEndpoint] = lambda endpoint: endpoint
-
-    def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
-        """Called by Twisted for each request."""
-        endpoint = HostnameEndpoint(self.reactor, uri.host.decode("ascii"), uri.port, timeout=CONNECT_TIMEOUT_S)
-        return _Checked(self.secure(endpoint))
-
-
-@implementer(IStreamClientEndpoint)
-@attrs.frozen
-class _Checked:
-    endpoint: IStreamClientEndpoint
-
-    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
-        def check(protocol: Any) -> Any:
-            tune(protocol.transport, VANISHED_S)
-            return protocol
-
-        connected: Deferred[Any] = self.endpoint.connect(protocolFactory)
-        return connected.addCallback(check)
-
-
-class _Literal(EncodedURL):
-    """A URL that treq leaves as it is. Otherwise treq would encode an IPv6 address like a host name."""
-
-    def to_uri(self) -> EncodedURL:
-        return self
-
-
-def _url(server: str, path: str) -> str | EncodedURL:
-    text = f"http://{server}{path}"
-    return _Literal.from_text(text) if server.startswith("[") else text
-
-
-def _cancellable(exchange: Deferred[Answer]) -> Deferred[Answer]:
-    """
-    Return a Deferred with the same result, which always fails with `CancelledError` when it is cancelled.
-
-    Twisted turns a cancellation into other errors, such as a failed lookup. The client would then ask the next server.
-    """
-    is_cancelled = False
-
-    def cancel(_: object) -> None:
-        nonlocal is_cancelled
-        is_cancelled = True
-        exchange.cancel()
-
-    outer: Deferred[Any] = Deferred(cancel)
-    exchange.addBoth(lambda result: None if is_cancelled else outer.callback(result))
-    return outer
-
-
-async def _save(server: str, response: Any, download: Download) -> None:
-    [media_type] = response.headers.getRawHeaders("content-type", [""])[:1]
-    if media_type != FILE_TYPE:
-        raise BadAnswer(server, f"expected a file, got {media_type or 'no content type'}")
-    if not isinstance(response.length, int):
-        raise BadAnswer(server, "the file has no Content-Length")
-    download.begin(response.length)
-    body = _FileBody(download)
-    response.deliverBody(body)
-    await body.done
-
-
-class _FileBody(Protocol):
-    """Passes a file on to `download`. Unlike `treq.collect`, it can be cancelled, and then closes the connection."""
-
-    def __init__(self, download: Download) -> None:
-        self.done: Deferred[None] = Deferred(lambda _: self._give_up())
-        self._download = download
-        self._is_over = False
-
-    def _give_up(self) -> None:
-        self._is_over = True
-        transport: Any = self.transport
-        transport.stopProducing()
-
-    def dataReceived(self, data: bytes) -> None:
-        if self._is_over:
-            return
-        try:
-            self._download.write(data)
-        except Exception:
-            self._give_up()
-            self.done.errback()
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        if not self._is_over:
-            self._is_over = True
-            self.done.callback(None) if reason.check(ResponseDone) else self.done.errback(reason)
-
-
-async def _typed(server: str, exchange: Deferred[Answer], download: Download | None) -> Answer:
-    """Wait for `exchange`, and turn exceptions of treq and Twisted into ours."""
-    try:
-        return await exchange
-    except _NOT_CONNECTED as error:
-        raise Unreachable(server, _words(error)) from error
-    except _NOT_ANSWERED as error:
-        silence = _silence(error)
-        if download is not None and download.size is not None:
-            raise Interrupted(server, download.received, download.size, silence or _words(error)) from error
-        # Either the connection failed, or the server sent something wrong.
-        raise (NoAnswer(server, silence) if silence else BadAnswer(server, _words(error))) from error
-
-
-def read_answer(server: str, status: int, body: bytes) -> Answer:
-    """
-    Return the JSON object in an answer with this HTTP status.
-
-    :raises ErrorResponse: the answer is an error of a txraft server.
-    :raises BadAnswer: the answer doesn't come from a txraft server.
-    """
-    try:
-        answer = json.loads(body)
-    except (ValueError, RecursionError):
-        raise BadAnswer(server, f"HTTP status {status} without JSON") from None
-    error = answer.get("error") if isinstance(answer, dict) else None
-    if isinstance(error, dict) and isinstance(error.get("code"), str):
-        raise ErrorResponse(_read_problem(status, error))
-    if status != 200 or not isinstance(answer, dict):
-        raise BadAnswer(server, f"HTTP status {status}")
-    return answer
-
-
-def _read_problem(status: int, error: Answer) -> Problem:
-    # A newer server may have codes that we don't know.
-    unknown = Kind(error["code"], status, "ERROR", "")
-    kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
-    facts = {name: value for name, value in error.items() if name not in ("code", "message", "advice")}
-    return Problem(kind, str(error.get("message", "")), facts)
-
-
-def _innermost(error: BaseException) -> BaseException:
-    reasons = getattr(error, "reasons", ())
-    return reasons[0].value if reasons else error
-
-
-def _silence(error: BaseException) -> Silence | None:
-    innermost = _innermost(error)
-    if isinstance(innermost, DeferredTimeout):
-        return Silence.TIMED_OUT
-    return Silence.CLOSED if isinstance(innermost, ConnectionClosed) else None
-
-
-def _words(error: BaseException) -> str:
-    innermost = _innermost(error)
-    if not isinstance(error, _NOT_CONNECTED):
-        is_of_tls = bool(innermost.args) and isinstance(innermost.args[0], list)
-        return why_lost(Failure(innermost)) if is_of_tls else "it does not speak HTTP"
-    return why_not_connected(innermost)

@@ -8,7 +8,7 @@ from OpenSSL import SSL
 from treq.client import HTTPClient
 from twisted.web.client import Agent, ResponseNeverReceived
 
-from txraft.admin.client import Endpoints
+from txraft.admin.asking import Endpoints
 from txraft.net.tls import Credentials, Tls
 
 

@@ -14,9 +14,10 @@ from typing import Any
 import msgspec
 from twisted.internet.defer import CancelledError
 
+from txraft.admin.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.cli import connection
 from txraft.admin.cli.screen import ProgressBar, Screen
-from txraft.admin.client import AdminClient, Answer, ErrorResponse, problem_in
+from txraft.admin.client import AdminClient
 from txraft.admin.problems import BadArgument, CallUnknown, NotFound
 from txraft.compat.sentences import lacks_route
 from txraft.errors import TxraftError

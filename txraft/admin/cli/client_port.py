@@ -17,10 +17,11 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from txraft.admin.asking import Answer, ErrorResponse
 from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import PAUSE_S, AdminClient, Answer, ErrorResponse
+from txraft.admin.client import PAUSE_S, AdminClient
 from txraft.admin.private_files import read_private
 from txraft.admin.problems import CLIENT_KINDS, KINDS, BadRequest, Problem, Unauthorized, Unreachable
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, SessionExpired, TxraftError, Unavailable

@@ -19,10 +19,11 @@ from typing import Any
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
+from txraft.admin.asking import DEFAULT_PORT, Asker, Endpoints
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import DEFAULT_PORT, AdminClient, Asker, Endpoints
+from txraft.admin.client import AdminClient
 from txraft.admin.private_files import read_token
 from txraft.admin.problems import NoAnswer, Silence
 from txraft.config.keys import KEYS, Config

@@ -21,9 +21,9 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from txraft.admin.asking import Answer, Asker
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.client import Answer, Asker
 from txraft.config.keys import KEYS
 from txraft.config.plugins import find_state_machine
 from txraft.config.sources import PREFIX, plain_name

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
+from txraft.admin.asking import Answer, problem_in
 from txraft.admin.cli import tables
-from txraft.admin.client import Answer, problem_in
 from txraft.errors import TxraftError
 
 PROGRESS_LINE_EVERY_S = 5.0
