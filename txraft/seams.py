@@ -142,7 +142,7 @@ class ILogStore(Interface):
     """
     Stores the replicated log, the term, the vote and the identity of a server on disk.
 
-    `write`, `compact`, `reset` and `join` are carried out in the order of the calls. Each returns a Deferred of None.
+    `write`, `compact`, `reset` and `join` are executed in the order of the calls. Each returns a Deferred of None.
     If it fails with `StorageError`, the store can't be used any more, and nothing is retried. The exception is a
     `write` on a full disk.
     """
@@ -184,7 +184,7 @@ class ILogStore(Interface):
         """
 
     def find_room() -> None:
-        """Check soon whether a full disk has room again. Then `full` becomes empty."""
+        """Check soon whether a full disk has space again. Then `full` becomes empty."""
 
     def bar(reason: str) -> Deferred[None]:
         """

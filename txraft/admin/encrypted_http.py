@@ -35,5 +35,5 @@ class EncryptedHttp:
             is_of_tls = any(isinstance(reason.value, SSL.Error) for reason in error.reasons)
             if self._plain is None or not is_of_tls:
                 raise
-        # The server hasn't understood the request, so it is safe to repeat it.
+        # The server hasn't understood the request, so it hasn't executed it.
         return await self._plain.request(*args, **kwargs)

@@ -39,7 +39,7 @@ Known = Callable[[], Sequence[str]]
 
 class EachOnce:
     """
-    Asks each server in turn until one answers, and last the leaders that their refusals have named.
+    Asks one server after another until one answers. The leaders that their refusals name come last.
 
     :ivar servers: the servers of this round. The first ones have failed, each with its item of `failures`.
     """

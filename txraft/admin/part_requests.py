@@ -108,7 +108,7 @@ class PartRequests:
     async def _once(
         self, path: str, name: str, claim: str, period_ms: int, owner: str = "", after_failure: bool = False
     ) -> Period:
-        """:param after_failure: ask for the turn only if the last run has failed. Say whether that may still happen."""
+        """:param after_failure: claim the period only if the last run has failed. Say whether that may still happen."""
         # Also if a subclass has overridden `once` as it was in release 0.3, or has used the new name.
         if not (self._has(path, "once", 3, "owner") and self._has(path, "finish_once", 3, "give_back")):
             return {"is_turn": await self.call(path, "once", name, period_ms / 1000, claim), "is_recorded": False}

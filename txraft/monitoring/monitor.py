@@ -22,7 +22,7 @@ KEPT_SAMPLES = 300
 KEPT_EVENTS = 100
 
 SETTLE_S = 0.5
-"""A verdict is logged when the last one has been outdated for this long. An election is usually over sooner."""
+"""A verdict is logged when the logged one has been wrong for this long. An election is usually over sooner."""
 
 START_S = 5.0
 """After its start, a server has this long to find its peers before it logs a bad verdict."""

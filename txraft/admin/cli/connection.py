@@ -55,7 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> Non
     parser.add_argument(
         "--config",
         metavar="FILE",
-        help="raft.conf of a server on this machine; raftctl reads the admin port, the token and tls_dir from it "
+        help="raft.conf of a server on this host; raftctl reads the admin port, the token and tls_dir from it "
         "(default: $TXRAFT_CONFIG, or without --server, a raft.conf in this directory)",
     )
     add_request_arguments(parser, "the one in --config, else no token")
@@ -201,7 +201,7 @@ def _machine_name(wanted: str) -> str | None:
 
 
 def _address_in(config: Config) -> str:
-    """Return the admin port of the server with this configuration, as its own machine reaches it."""
+    """Return the admin port of the server with this configuration, as its own host reaches it."""
     if config.http_server_port is None:
         raise ConfigError("http_server_port is off; name another server with --server", config.file)
     host = config.http_bind_ip

@@ -1,4 +1,4 @@
-"""`raftctl dev`: run a whole cluster on this machine, for a first try and for development."""
+"""`raftctl dev`: run a whole cluster on this host, for a first try and for development."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ sys.exit(run())
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Run a cluster on this machine until Ctrl-C, for development. The data stays in --dir for the next time."
+        "Run a cluster on this host until Ctrl-C, for development. The data stays in --dir for the next time."
     )
     parser.add_argument(
         "--machine",

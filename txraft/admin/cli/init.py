@@ -26,7 +26,7 @@ _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name", "metrics_port")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Without SERVER, write a raft.conf for one server on this machine. Otherwise, write a directory for each "
+        "Without SERVER, write a raft.conf for one server on this host. Otherwise, write a directory for each "
         "server, with its raft.conf and its certificate, and certificates for an operator and a client. Run the "
         "command again in the same place for a server that you will add: it gets the settings of the others. Existing "
         "files stay unchanged."

@@ -38,7 +38,7 @@ RENEW, TERM, KILL = 1 / 6, 0.7, 0.9
 """What happens at which share of the lease, counted from the request for it. The rest is for clocks that differ."""
 
 ATTEMPT_S = 3.0
-"""The longest time for one server's answer, and for one wait in the line. A place in the line lasts 10 s."""
+"""The longest time for one server's answer, and for one wait for the lock. A waiter stays queued for 10 s."""
 
 LOOK_S = 1.0
 """With --give-back: how often to look whether another host's run has ended."""
@@ -52,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s NAME [options] -- COMMAND [ARGUMENT ...]"
     parser.description = (
         f"Wait for a lock, run a command, and release the lock. The fencing token is in ${TOKEN_VARIABLE}. If the lock "
-        "can't be renewed, the command and its children get SIGTERM, and SIGKILL before another machine can get the "
+        "can't be renewed, the command and its children get SIGTERM, and SIGKILL before another host can get the "
         "lock. The servers need state_machine=coordinator, or a machine with a Locks part."
     )
     parser.epilog = (
@@ -97,7 +97,7 @@ def _add_times(parser: argparse.ArgumentParser) -> None:
         type=duration(1),
         default=30.0,
         metavar="TIME",
-        help="how long the lock stays taken if this machine dies. The command survives an outage of the cluster of "
+        help="how long the lock stays taken if this host dies. The command survives an outage of the cluster of "
         "half this time (default: 30s)",
     )
 
@@ -151,7 +151,7 @@ def _reason(error: TxraftError) -> str:
 def run(options: argparse.Namespace) -> int:
     screen = _LockScreen(sys.stdout, sys.stderr)
     program = options.command[0]
-    # Before anything else, so that a machine without the program doesn't use up the turn of --once-per.
+    # Before anything else, so that a host without the program doesn't use up the period of --once-per.
     if shutil.which(program) is None:
         exists = "/" in program and os.path.exists(program)
         return _not_started(screen, program, errno.EACCES if exists else errno.ENOENT)
@@ -274,7 +274,7 @@ class _LockedRun:
     async def _take(self) -> int | tuple[int, float]:
         """Return the lock's token and when it was requested, or an exit status."""
         options, patience_s = self._options, self._options.timeout
-        # The turn comes first, so that the wait for a long run doesn't shift it.
+        # Claim the period first, so that the wait for a long run doesn't shift its beginning.
         if options.once_per is not None and not await self._take_turn():
             self._tell_person(f"{self._name!r} has already had its turn in this period")
             return 0
@@ -314,9 +314,10 @@ class _LockedRun:
 
     async def _wait_for_failure(self, fields: Answer) -> Answer:
         """
-        Ask for the turn until another host's run has ended. Cron starts all hosts at once, so no later one would try.
+        Claim the period again and again, until another host's run has ended.
 
-        Only the runner can give its turn back. If it doesn't hold the lock for some time, it has died.
+        Cron starts all hosts at once, so no later one would try. Only the host that runs the command can give the
+        period back. If it doesn't hold the lock for some time, it has died.
         """
         options, held_at, is_told = self._options, now(), False
         give_up_at, patience_s = now() + min(options.wait, options.once_per), max(options.timeout, self._lease_s)
@@ -370,7 +371,7 @@ class _LockedRun:
                 continue
             if not answer["is_held"]:
                 self._why_lost = "its lease has ended"
-                # Another machine may have the lock already.
+                # Another host may have the lock already.
                 watchdog.allow(now(), min(now() + 1, self._deadlines(asked_at)[1]))
                 return
             asked_at, self._why_lost = sent_at, _SILENT
@@ -380,7 +381,7 @@ class _LockedRun:
         return asked_at + self._lease_s * TERM, asked_at + self._lease_s * KILL
 
     async def _end(self, status: int) -> None:
-        """Record how the run has ended, and release the lock or the place in its line."""
+        """Record how the run has ended, and release the lock or leave its queue of waiters."""
         patience_s = min(self._options.timeout, self._lease_s)
         try:
             await self._record(status, patience_s)

@@ -86,7 +86,7 @@ def add_move_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_transfer_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Hand the leadership over to another voter, and wait until it leads. Writes wait meanwhile, instead of "
+        "Transfer the leadership to another voter, and wait until it leads. Writes wait meanwhile, instead of "
         "failing. Do this before you restart the leader."
     )
     parser.epilog = "Example: raftctl transfer 10.0.0.2 --config raft.conf"

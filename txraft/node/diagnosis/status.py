@@ -115,7 +115,7 @@ class NodeStatus:
     :ivar log_entries: how many entries the log in memory has.
     :ivar sessions: how many client sessions are open.
     :ivar catching_up: new servers that this leader brings up to date; empty at other servers.
-    :ivar transfer_to: the server that this leader hands the leadership over to; None if there is none.
+    :ivar transfer_to: the server that this leader transfers the leadership to; None if there is none.
     :ivar waiting_for: a sentence for each thing that blocks this server; empty if it is healthy.
     :ivar failure: why this server has stopped by itself; empty if it hasn't.
     :ivar comparison: the last comparison of the members' states.
