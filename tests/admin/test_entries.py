@@ -10,10 +10,11 @@ from txraft import Machine, command
 from txraft.admin.cli import offline
 from txraft.admin.cli.raftctl import main
 from txraft.core.log import EntryKind, EntryRun
-from txraft.sessions.table import SessionCommand
+from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.sessions.users import User, UserChange
 from txraft.testing.checks.replicas import Chronicle, StateDiverged
 from txraft.typed.calls import encode_call, encode_error
+from txraft.typed.packs import encode_pack
 
 HASH = "scrypt$1$2$3$salt$secret"
 USER = UserChange.adding(User("ann", HASH)).encode()
@@ -39,6 +40,13 @@ def test_log_shows_a_call_with_its_time():
     assert SHOWN in lines(EntryKind.SESSION, in_session)[0]
     entry = json.loads(lines(EntryKind.SESSION, in_session, True)[0])
     assert (entry["call"], base64.b64decode(entry["data"])) == (SHOWN, in_session)
+
+
+def test_log_shows_each_call_of_a_pack():
+    pack = SessionPack((1, 1), 1, 1, encode_pack([CALL, b"no call\n"])).encode()
+    calls = [SHOWN, r"b'no call\n'"]
+    assert lines(EntryKind.SESSION, pack) == [f"7 term 2 session {each} at 1970-01-02T00:00:00.123Z" for each in calls]
+    assert json.loads(lines(EntryKind.SESSION, pack, True)[0])["calls"] == calls
 
 
 @pytest.mark.parametrize("data", [USER, USER[:-1]], ids=["whole", "damaged"])

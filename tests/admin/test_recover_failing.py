@@ -12,6 +12,7 @@ import attrs
 import pytest
 from zope.interface import implementer
 
+import txraft
 from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store
 from tests.support.storage_cases import Server, count_calls, entries, run
 from txraft.admin.cli import failing
@@ -23,9 +24,12 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
-from txraft.sessions.table import Opening, SessionCommand
+from txraft.sessions.table import Opening, SessionCommand, SessionPack
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
+from txraft.typed.calls import encode_call
+from txraft.typed.packs import encode_pack
+from txraft.typed.state_machine import TypedStateMachine
 
 
 @implementer(IStateMachine)
@@ -130,6 +134,23 @@ def test_a_log_that_the_machine_carries_out_has_no_failing_entry():
 def test_a_failing_command_of_a_session_is_found():
     opening, bad = Opening(7, 9, 9).encode(), SessionCommand((2, 7), 1, 1, b"bad").encode()
     assert [*Stopped(log=(OLD, run(2, [opening, bad, bad], kind=EntryKind.SESSION))).failing()] == [3, 4]
+
+
+class Typed(txraft.Machine):
+    @txraft.command
+    def take(self, size: int) -> None:
+        if size > 9:
+            raise MemoryError("full")
+
+
+def test_each_call_that_is_dropped_with_a_pack_is_listed():
+    pack = SessionPack((3, 7), 1, 1, encode_pack([encode_call(Typed.take, (size,), {}) for size in (1, 10, 2)]))
+    entries = run(3, [Opening(7, 9, 9).encode(), pack.encode()], kind=EntryKind.SESSION)
+    store, recovered = Stopped(log=(OLD, run(2, [TypedStateMachine(Typed).upgrade]), entries)).open_offline()
+    assert failing.failing_entries(recovered, store.snapshots, lambda: TypedStateMachine(Typed)) == {
+        4: "MemoryError: full, in call 2 of the entry's pack; the command is a pack. All of its 3 calls are dropped:\n"
+        "    1. take(1)\n    2. take(10)\n    3. take(2)"
+    }
 
 
 def test_the_search_begins_with_the_snapshot():

@@ -6,9 +6,11 @@ import random
 
 import msgspec
 import pytest
+from twisted.internet.testing import StringTransport
 
 from tests.support.clients import Client
-from tests.support.simulated_clients import Network
+from tests.support.simulated_clients import Network, PackingHost
+from tests.support.simulated_deployments import show_code
 from txraft import Machine, command, query
 from txraft.client.driver import result_of
 from txraft.core.log import EntryKind
@@ -16,9 +18,9 @@ from txraft.errors import AnswerNotKept, OutcomeUnknown, Unavailable
 from txraft.sessions.table import SessionPack, decode_entry
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import encode_call
-from txraft.typed.packs import MAX_PACK_CALLS, MAX_PACK_US, calls_in
+from txraft.typed.packs import MAX_PACK_CALLS, MAX_PACK_US, calls_in, encode_pack
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import Command, Costs, Pack, Reason, Result
+from txraft.typed.wire import Command, Costs, Hello, Pack, Reader, Reason, Refused, Reply, Result, Welcome, encode
 
 
 class Ledger(Machine):
@@ -257,3 +259,49 @@ def test_under_faults_each_call_does_what_its_caller_was_told(seed):
         else:
             assert isinstance(outcome, OutcomeUnknown) or number not in done
     assert cluster.elect().raft.log.last_index < len(done) * 0.8
+
+
+def test_packs_begin_when_the_last_member_has_this_release(monkeypatch):
+    show_code(monkeypatch)
+    cluster = Cluster(machine=lambda: TypedStateMachine(Ledger))
+    network = Network(cluster, 0)
+    cluster.record.compares = True
+    cluster.servers["s3"].is_old = True
+    client = network.client(machine=Ledger, servers="s1:1,s2:1")
+    network.unreachable = {"s3"}
+
+    def packs_now():
+        cluster.run(1)
+        for _ in range(2):
+            together(cluster, client, (Ledger.add, 1), (Ledger.add, 2))
+        return len(packs_of(cluster))
+
+    cluster.start()
+    assert packs_now() == 0
+    network.crash("s3")
+    cluster.servers["s3"].is_old = False
+    cluster.start("s3")
+    assert packs_now() > 0
+
+
+def test_a_port_refuses_what_must_not_be_a_pack_in_the_log(monkeypatch):
+    cluster, network = started()
+
+    def ask(*requests):
+        transport = StringTransport()
+        connection = network.factories[cluster.elect().settings.server_id].buildProtocol(None)
+        connection.makeConnection(transport)
+        connection.dataReceived(b"".join(map(encode, requests)))
+        cluster.run(0.1)
+        return connection.is_connected, [type(each) for each in Reader(Reply, 1 << 20).feed(transport.value())]
+
+    good = encode_pack([add(1)])
+    for wrong in (Pack(1, "1-00000000", 1, 1, add(1)), Command(1, "1-00000000", 1, 1, good)):
+        assert ask(wrong) == (False, [])
+    # Release 0.3 would take `Costs` for a broken stream.
+    commands = [Command(number, "1-00000000", number, 1, add(1)) for number in (1, 2)]
+    assert ask(Hello(1, True), *commands) == (True, [Welcome, Refused, Refused])
+    assert ask(Hello(1, True, packs=True), *commands) == (True, [Welcome, Costs, Refused, Refused])
+    monkeypatch.setattr(PackingHost, "takes_packs", False)
+    assert ask(Pack(1, "1-00000000", 1, 1, good)) == (True, [Refused])
+    assert packs_of(cluster) == []

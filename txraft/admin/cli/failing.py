@@ -16,6 +16,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from txraft.admin.cli.offline import packed_calls
 from txraft.admin.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import MachineError, TxraftError
@@ -111,6 +112,7 @@ def _replay(
     except TxraftError as error:
         cause = error.__cause__
         why = str(error) if cause is None else f"{type(cause).__name__}: {cause}".splitlines()[0]
+        why += "".join(f", {note}" for note in getattr(cause, "__notes__", ())[-1:])
         reason.send_bytes(why.encode(errors="replace"))
         sys.exit(_MACHINE_FAILED if isinstance(error, MachineError) else _CANNOT_TRY)
 
@@ -132,6 +134,9 @@ def _apply_all(
 def _command_at(runs: Sequence[EntryRun], index: int) -> str:
     run = next(run for run in runs if index <= run.last_index)
     data = run.commands[index - run.first_index]
+    if calls := packed_calls(run.kind, data):
+        listed = "".join(f"\n    {number}. {call}" for number, call in enumerate(calls, 1))
+        return f"a pack. All of its {len(calls)} calls are dropped:{listed}"
     return call_in(run.kind, data) or repr(without_secrets(run.kind, data)[:_SHOWN_BYTES])
 
 

@@ -8,7 +8,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressBar
@@ -20,9 +20,10 @@ from txraft.config.sources import default_file, from_environment
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
 from txraft.sessions.comparisons import Activate, decode
+from txraft.sessions.table import SessionPack, decode_entry
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer
-from txraft.typed.json_calls import show_time
+from txraft.typed.json_calls import show_pack, show_time
 
 _KEYS = {"log_file": "the log", "core_map_file": "the state file", "snapshot_dir": "the snapshots"}
 _SHOWN_BYTES = 100
@@ -147,18 +148,28 @@ def preface(found: StoppedLog) -> Iterator[str]:
         yield f"incomplete record of {found.torn_bytes} bytes after the last entry; the next start removes it"
 
 
+def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
+    """Return the calls of an entry that is a pack, such as `deposit("ann", 20)`. Return nothing for another entry."""
+    with suppress(ValueError):
+        if kind is EntryKind.SESSION and isinstance(entry := decode_entry(data), SessionPack):
+            return show_pack(entry.command)
+    return []
+
+
 def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
-    """Yield a line for each entry of `run` from index `first` to `last`, inclusive."""
+    """Yield a line for each entry of `run` from index `first` to `last`, inclusive, or for each of its calls."""
     kind = EntryKind(run.kind).name.lower()
     stop = min(run.last_index, last) + 1
     for index in range(max(run.first_index, first), stop):
         data = without_secrets(run.kind, run.commands[index - run.first_index])
-        call = call_in(run.kind, data)
+        call, packed = call_in(run.kind, data), packed_calls(run.kind, data)
         if as_json:
             entry = {"index": index, "term": run.term, "kind": kind, "time_ms": run.time_ms}
-            yield json.dumps({**entry, "data": base64.b64encode(data).decode(), **({"call": call} if call else {})})
+            shown = {name: value for name, value in (("call", call), ("calls", packed)) if value}
+            yield json.dumps({**entry, "data": base64.b64encode(data).decode(), **shown})
         elif call:
-            yield f"{index} term {run.term} {kind} {call} at {show_time(run.time_ms)}"
+            for each in packed or [call]:
+                yield f"{index} term {run.term} {kind} {each} at {show_time(run.time_ms)}"
         elif run.kind is EntryKind.CHECK and isinstance(code := decode(data), Activate):
             what = f"activate code {printable(code.fingerprint)} from entry {code.first_index}"
             yield f"{index} term {run.term} {kind} {what}"
