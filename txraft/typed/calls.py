@@ -35,7 +35,7 @@ import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.arrival import require_equal
-from txraft.typed.encoding import LONG, MAX_DEPTH, Codec, exact, is_deep
+from txraft.typed.encoding import LONG, MAX_DEPTH, Codec, encode_plain, exact, is_deep
 from txraft.typed.types import Description, describe
 
 Method = Callable[..., Any]
@@ -74,7 +74,21 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
     :raises TypeError: the arguments don't fit the signature or its types.
     """
-    about, passed = signature_of(method), args
+    about = signature_of(method)
+    if len(args) in about.plain_counts:
+        try:
+            kind, codec = about.calls[len(args) + len(kwargs)]
+            call = encode_plain(kind(*args, **kwargs))
+            if len(call) <= MAX_DEPTH or not is_deep(call):
+                codec.decode_plain(call)
+                return call
+        except Exception:
+            pass  # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+    return _encode_any_call(method, about, args, kwargs)
+
+
+def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    passed = args
     try:
         if kwargs or about.keywords or len(args) != len(about.names):
             # Only then, because this takes as long as all the rest of a call.
@@ -139,6 +153,11 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     :raises TypeError: the result hasn't the annotated type.
     """
     kind, content = outcome[:1], outcome[1:]
+    if kind == b"=":
+        try:
+            return signature_of(method).result.decode_plain(content)
+        except Exception:
+            pass  # Such as a long integer, or a mistake that needs a good message.
     if kind == b"!":
         raise _decode_error(method, content)
     if kind == b"?":
@@ -163,6 +182,11 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     :raises TypeError: the result can't be encoded.
     """
     codec = about.result
+    if codec.is_plain:
+        try:
+            return b"=" + encode_plain(result)
+        except (TypeError, OverflowError, RecursionError):
+            pass  # A long integer, or a mistake that needs a good message.
     try:
         data = codec.encode_exactly(result) if is_current else codec.encode(result)
     except TypeError as error:
@@ -317,6 +341,8 @@ class Signature:
     :ivar result: for results.
     :ivar check: see `before_sending`.
     :ivar equal: the parameter that `arrives_equal`, or an empty text.
+    :ivar plain_counts: with so many positional arguments, the type of a call binds them as the method does, and the
+        call needs nothing but `encode_plain`.
     """
 
     is_command: bool
@@ -329,6 +355,7 @@ class Signature:
     result: Codec
     check: Callable[..., object] | None = None
     equal: str = ""
+    plain_counts: frozenset[int] = frozenset()
 
 
 @functools.cache
@@ -350,7 +377,7 @@ def signature_of(method: Method) -> Signature:
         kinds = tuple(types[name] for name in names)
         tags = getattr(method, "txraft_tags", None) or tags_of(method.__name__, described)
         calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
-        return Signature(
+        about = Signature(
             as_command,
             signature.replace(parameters=parameters),
             names,
@@ -362,8 +389,16 @@ def signature_of(method: Method) -> Signature:
             getattr(method, "txraft_check", None),
             getattr(method, "txraft_equal", ""),
         )
+        return attrs.evolve(about, plain_counts=_plain_counts(about))
     except (TypeError, NameError) as error:
         raise TypeError(f"{_name(method)}: {error}") from None
+
+
+def _plain_counts(about: Signature) -> frozenset[int]:
+    if about.check or about.equal or not all(codec.is_plain for _, codec in about.calls.values()):
+        return frozenset()
+    unnamed = sum(each.kind is each.POSITIONAL_ONLY for each in about.signature.parameters.values())
+    return frozenset(range(unnamed, len(about.names) - len(about.keywords) + 1))
 
 
 @functools.cache

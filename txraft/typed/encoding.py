@@ -39,7 +39,7 @@ MAX_DEPTH = 100
 _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 """The first bytes of arrays and maps."""
 
-_encode = msgspec.msgpack.Encoder().encode
+encode_plain = _encode = msgspec.msgpack.Encoder().encode
 _BYTES = bytes, bytearray
 _MALFORMED = ValueError, msgspec.DecodeError
 
@@ -52,6 +52,8 @@ class Codec:
     Encodes and decodes the values of one type.
 
     :ivar may_nest: whether the type allows values of any depth.
+    :ivar is_plain: whether `encode_plain` gives the same bytes as the methods here, unless it raises an exception.
+    :ivar decode_plain: the same for decoding, with any type. Both spare a hot path the call of a method.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -69,8 +71,9 @@ class Codec:
         self._has_sets = any(
             isinstance(part, inspect.SetType | inspect.FrozenSetType | inspect.AnyType) for part in parts
         )
+        self.is_plain = not (self._has_sets or self.may_nest)
         self._kind = kind
-        self._msgpack = msgspec.msgpack.Decoder(kind).decode
+        self.decode_plain = msgspec.msgpack.Decoder(kind).decode
         self._json = msgspec.json.Decoder(kind).decode
 
     def encode(self, value: object) -> bytes:
@@ -109,7 +112,7 @@ class Codec:
     def decode(self, data: bytes) -> Any:
         """:raises ValueError: `data` isn't a value of this type."""
         try:
-            return self._msgpack(data)
+            return self.decode_plain(data)
         except _MALFORMED as error:
             if data[:1] != JSON:
                 raise _as_value_error(error) from None
