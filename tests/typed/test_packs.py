@@ -171,3 +171,23 @@ def test_a_call_that_stops_the_server_is_named():
     with pytest.raises(MachineError, match="MemoryError at entry 3") as raised:
         apply(opened(), 3, SessionPack(SESSION, 1, 1, pack((Game.fill, 1), (Game.fill, -1))))
     assert raised.value.__cause__.__notes__ == ["in call 2 of the entry's pack"]
+
+
+class Binding(Machine):
+    @command
+    def take(self, first: int, /, second: int = 2, third: int = 3, *, last: int = 4) -> list[int]:
+        return [first, second, third, last]
+
+
+@pytest.mark.parametrize("args", [(), (5,), (5, 6), (5, 6, 7), (5, 6, 7, 8), (2**70,)])
+@pytest.mark.parametrize("names", ["", "first", "second", "third", "third second", "last", "last third", "other"])
+def test_the_prepared_encoder_binds_arguments_as_python_does(args, names):
+    kwargs, log = {name: number for number, name in enumerate(names.split(), 10)}, Log(Binding)
+    try:
+        expected = Binding().take(*args, **kwargs)
+    except TypeError:
+        with pytest.raises(TypeError, match=r"Binding\.take"):
+            encode_call(Binding.take, args, kwargs)
+    else:
+        answer = log.append(encode_pack([encode_call(Binding.take, args, kwargs)]))
+        assert decode_outcome(Binding.take, *outcomes_in(answer)) == expected

@@ -206,6 +206,7 @@ class _Costs:
     def first_of(self, calls: Iterable[_Call], max_bytes: int) -> list[_Call]:
         """Return as many of the first calls as may be in one pack."""
         members, by_start = [], self.by_start
+        start, call_us = b"/", inf
         left_us: float = packs.MAX_PACK_US
         overhead = packs.OVERHEAD_BYTES
         left_bytes = max_bytes - overhead
@@ -214,8 +215,10 @@ class _Costs:
             if call.session is not None or call.is_over or call.is_alone:
                 break
             body = call.body
-            start = body[: body.find(b"/")]
-            left_us -= by_start.get(start) or by_start.setdefault(start, self._of(body))
+            if not body.startswith(start):
+                start = body[: body.find(b"/") + 1]
+                call_us = by_start.get(start) or by_start.setdefault(start, self._of(body))
+            left_us -= call_us
             left_bytes -= len(body) + overhead
             if left_us < 0 or left_bytes < 0:
                 break
@@ -386,14 +389,14 @@ class ClientProtocol:
         return self._begin(_WATCH, request, now, narrow, seen)
 
     def _begin(self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"") -> int:
-        call = _Call(next(self._ids), kind, body, now + self._timeout_s, seen, narrow)
-        self._calls[call.id] = call
+        call_id = next(self._ids)
+        call = self._calls[call_id] = _Call(call_id, kind, body, now + self._timeout_s, seen, narrow)
         self._needs_leader = True
         if self._why_closed:
             self._stop_waiting(call, self._why_closed)
         else:
             (self._commands if kind is _COMMAND else self._queries).append(call)
-        return call.id
+        return call_id
 
     def give_up(self, call_id: int) -> None:
         """Forget a call, if it isn't over. If it is a command, it may still be carried out."""
@@ -496,14 +499,10 @@ class ClientProtocol:
         return Ready(must_disconnect, connect, data, outcomes, self._wake_at())
 
     def _wake_at(self) -> float:
-        times: list[float] = [self._retry_at]
-        if self._calls:
-            times.append(next(iter(self._calls.values())).deadline)
-        if self._connection is not None:
-            times += [self._connection.dead_at, self._connection.hello_at]
-        elif self._calls:
-            times.append(self._connect_at)
-        return min(times)
+        deadline = next(iter(self._calls.values())).deadline if self._calls else inf
+        if (connection := self._connection) is not None:
+            return min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
+        return min(self._retry_at, deadline, self._connect_at if self._calls else inf)
 
     # -- the connection
 
@@ -696,8 +695,9 @@ class ClientProtocol:
             frames = self._requests(connection, connection.welcome)
             if frames and connection.hello_at < inf:
                 connection.hello_at = min(connection.hello_at, now + connection.check_s)
-        frames += [encode(Forget(call_id)) for call_id in connection.forgotten]
-        connection.forgotten.clear()
+        if connection.forgotten:
+            frames += [encode(Forget(call_id)) for call_id in connection.forgotten]
+            connection.forgotten.clear()
         if now >= connection.hello_at:
             connection.hello_at, connection.dead_at = inf, now + SILENCE_S
             connection.check_s = min(2 * connection.check_s, CHECK_S)
@@ -738,7 +738,9 @@ class ClientProtocol:
             else:
                 if queue:
                     break
-        if together:
+        if len(together) == 1:
+            frames.append(encode(together[0]))
+        elif together:
             size = sum([len(request.body) for request in together])
             frames.append(encode_all(together, size, min(MAX_JOINED_BYTES, welcome.max_command_bytes)))
         return frames

@@ -229,10 +229,14 @@ class TypedStateMachine:
 
     def _apply_pack(self, pack: bytes) -> bytes:
         outcomes = []
-        attributes, run = vars(self.machine), self._run
+        attributes, calls = vars(self.machine), calls_in(pack)
+        decoded = self._decode_all(calls) if self.transactions is None else []
         try:
-            for attributes[IN_PACK], call in enumerate(calls_in(pack)):
-                outcomes.append(run(call, True))
+            for number, data in enumerate(calls):
+                attributes[IN_PACK] = number
+                outcomes.append(
+                    self._carry_out(data, True, False, decoded[number]) if decoded else self._run(data, True)
+                )
         except BaseException as error:
             error.add_note(f"in call {len(outcomes) + 1} of the entry's pack")
             raise
@@ -240,6 +244,17 @@ class TypedStateMachine:
             # A query gets the same random numbers as on a server that has restored a snapshot of this entry.
             attributes.pop(IN_PACK, None)
         return encode_outcomes(outcomes)
+
+    def _decode_all(self, calls: list[bytes]) -> list[Any]:
+        """Decode short calls in one step. Return nothing if one of them needs more, or an outcome of its own."""
+        if max(map(len, calls), default=0) > MAX_DEPTH:
+            return []
+        try:
+            return [*map(self._calls.decode_plain, calls)]
+        except STOPPING:
+            raise
+        except BaseException:
+            return []
 
     def call_costs(self) -> dict[str, int]:
         """Return how many microseconds a call has lately taken, for each command that has run on this server."""
@@ -293,15 +308,17 @@ class TypedStateMachine:
         except DatabaseError as error:
             return encode_error(error.with_traceback(None))
 
-    def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False) -> bytes:
+    def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False, call: Any = None) -> bytes:
+        """Return the outcome of a call. `call` is the decoded `data`, if the caller has that already."""
         attributes = self.machine.__dict__
         # Most commands use none of them, and this is faster than to remove what isn't there.
         if "now" in attributes or "elapsed" in attributes or "random" in attributes:
             self._forget_entry()
         try:
-            if len(data) > MAX_DEPTH:
-                require_flat(data)
-            call = self._calls.decode_exactly(data) if is_unwrapped else self._calls.decode(data)
+            if call is None:
+                if len(data) > MAX_DEPTH:
+                    require_flat(data)
+                call = self._calls.decode_exactly(data) if is_unwrapped else self._calls.decode(data)
         except STOPPING:
             raise
         except BaseException as error:
