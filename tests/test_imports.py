@@ -40,11 +40,11 @@ RULES = {
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.tcp node sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
-    "typed.machine typed.narrowing typed.parts typed.wire",
+    "typed.machine typed.narrowing typed.packs typed.parts typed.wire",
     "typed": "core.levels errors fingerprint interfaces",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
-    "typed.port": "errors frontend sessions.table typed.versions typed.wire",
+    "typed.port": "errors frontend sessions.table typed.packs typed.versions typed.wire",
     "typed.wire": "errors formats.framing",
     "api": "errors frontend net.origins sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
