@@ -38,7 +38,8 @@ RULES = {
     "node.snapshots.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
     "config_values": "errors net.addresses",
-    "frontend": "config_values core.levels errors interfaces net.addresses net.tcp node sessions",
+    "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
+    "sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
     "typed.machine typed.narrowing typed.packs typed.parts typed.wire",
     "typed": "core.levels errors fingerprint interfaces",

@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.protocol import Factory, Protocol
 
 from tests.support.memory_links import log_lines
-from txraft.server.open_files import LimitedFactory, Peers
+from txraft.net.open_files import LimitedFactory, Peers
 
 
 def test_clients_are_refused_first_and_other_servers_last(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,9 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
+from txraft.net.listening import unchanged
 from txraft.node.settings import NodeSettings
-from txraft.server.service import FrontEnd, unchanged
+from txraft.server.service import FrontEnd
 
 
 @implementer(IListeningPort)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
+from tests.support.processes import free_ports
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
@@ -318,14 +320,22 @@ def test_too_many_or_too_long_watches_are_refused(monkeypatch: Any) -> None:
     assert refused.reason is Reason.REFUSED
 
 
-@pytest.mark.parametrize(("host", "address"), [("10.0.0.7", "10.0.0.7:5"), ("0.0.0.0", "10.0.0.2:5")])
-def test_the_service_listens_and_tells_the_other_servers_where(host: str, address: str) -> None:
-    node, reactor = Node(), MemoryReactorClock()
-    service = Host(node, reactor, (host, 5, ""))  # type: ignore[arg-type]
+@pytest.mark.parametrize(("host", "named"), [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "10.0.0.2")])
+def test_the_service_listens_and_tells_the_other_servers_where(host: str, named: str) -> None:
+    node, reactor, [number] = Node(), MemoryReactorClock(), free_ports(1)
+    bound, adopt = [], reactor.adoptStreamPort
+
+    def note(descriptor, family, factory):
+        with socket.fromfd(descriptor, family, socket.SOCK_STREAM) as listening:
+            bound.append((listening.getsockname(), factory))
+        return adopt(descriptor, family, factory)
+
+    reactor.adoptStreamPort = note
+    service = Host(node, reactor, (host, number, ""))  # type: ignore[arg-type]
     listen(service, None)
     service.startService()
-    [(number, factory, _, interface)] = reactor.tcpServers
-    assert (number, interface, node.client_address) == (5, host, address)
+    [(where, factory)] = bound
+    assert (where, node.client_address) == ((host, number), f"{named}:{number}")
     transport = StringTransport()
     protocol: Any = factory.buildProtocol(None)
     protocol.makeConnection(transport)

@@ -9,7 +9,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _MOVES = {
-    ("txraft", "txraft.server"): "tap embedding signals open_files",
+    ("txraft", "txraft.server"): "tap embedding signals",
+    ("txraft", "txraft.net"): "open_files",
+    ("txraft.server", "txraft.net"): "open_files",
     ("txraft", "txraft.sessions"): "results users passwords",
     ("txraft", "txraft.formats"): "codec framing",
     ("txraft", "txraft.util"): "clock",

@@ -6,16 +6,15 @@ import sys
 from collections.abc import Callable
 from typing import Any, Literal
 
-from twisted.application.internet import TCPServer
 from twisted.application.service import MultiService
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
-from twisted.internet.task import LoopingCall
+from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import FatalError, NotLeader, Refusal
-from txraft.frontend.connection import VANISHED_S, Connection, ConnectionFactory, ConnectionLimits
+from txraft.frontend.connection import Connection, ConnectionFactory, ConnectionLimits
 from txraft.frontend.logins import Logins
+from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node import NodeStatus, RaftNode
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
@@ -250,32 +249,3 @@ class Host(MultiService):
     def run_in_thread(self, function: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
         """Call a function in another thread. Fires with its result."""
         return deferToThreadPool(self.reactor, self.reactor.getThreadPool(), function, *arguments)
-
-
-class Port(TCPServer):
-    """
-    One port of a `Host`.
-
-    :ivar address: where other servers send clients.
-    :ivar key: the key in raft.conf that has the port; empty if it is one of the plugin's.
-    """
-
-    def __init__(self, factory: ConnectionFactory, interface: str, port: int, address: str, key: str) -> None:
-        super().__init__(port, factory, interface=interface, reactor=factory.host.reactor)
-        self.factory = factory
-        self.listens_on = interface, port
-        self.address = address
-        self.key = key
-        self._look_for_vanished = LoopingCall(factory.drop_vanished)
-        self._look_for_vanished.clock = factory.host.reactor
-
-    def startService(self) -> None:
-        """Listen on the port, unless `privilegedStartService` already does."""
-        super().startService()
-        self._look_for_vanished.start(VANISHED_S / 4)
-
-    def stopService(self) -> Deferred[Any]:
-        """Stop listening, and close all connections. See `ConnectionFactory.finish`."""
-        if self._look_for_vanished.running:
-            self._look_for_vanished.stop()
-        return gatherResults([maybeDeferred(super().stopService), self.factory.finish()])

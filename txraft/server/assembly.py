@@ -32,6 +32,8 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.monitoring.monitor import Monitor
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import own_files
+from txraft.net.listening import ReservedPort, unchanged
+from txraft.net.open_files import Peers
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
@@ -41,7 +43,6 @@ from txraft.node.identity import restored_alone
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import Forker
 from txraft.server.machine_files import HoldingForker, MachineFiles, files_of
-from txraft.server.open_files import Peers
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
 from txraft.server.renewal import Renewal
@@ -51,8 +52,6 @@ from txraft.server.service import (
     FrontEnd,
     Greeting,
     Part,
-    ReservedPort,
-    unchanged,
 )
 from txraft.storage.writer import WriterThread
 

@@ -8,34 +8,30 @@ from __future__ import annotations
 
 import atexit
 import os
-import socket
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, cast
 
-import attrs
 from twisted.application.service import MultiService, Service
 from twisted.internet import tcp
-from twisted.internet.defer import Deferred, execute, gatherResults
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
+from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import Logger
 from twisted.python.components import Componentized
-from zope.interface import implementer
 
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
-from txraft.net.addresses import format_address
+from txraft.frontend.host import Host
+from txraft.net.listening import BACKLOG
+from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
-from txraft.server.open_files import LimitedFactory, Peers
 from txraft.server.supervision import notify
 from txraft.util.clock import Periodic
 
 log = Logger()
 
-BACKLOG = 4096
-"""How many new connections wait at a port while the server is busy. The system may allow fewer (`somaxconn`)."""
 
 OTHERS_START_S = 2.0
 """How long the other servers of a new cluster may need to start."""
@@ -217,14 +213,22 @@ class FrontEnd(Part):
 
     def _try(self, start: Callable[[], None]) -> None:
         before = self._listening()
+        declared = [port for child in self if isinstance(child, Host) for port in child.ports if not port.listening]
+        for port in declared:
+            port.secure = self._secure
         super()._try(lambda: self._start_checked(start, before))
-        for port in self._listening() - before:
-            self._reactor.removeReader(port)
-            # Twisted's default is 50. Listening again changes only that.
-            if isinstance(port, tcp.Port):
-                cast(Any, port).socket.listen(BACKLOG)
-            port.factory = LimitedFactory(self._secure(port.factory), Peers.CLIENTS)
-            self._ports.append(port)
+        for opened in self._listening() - before:
+            self._reactor.removeReader(opened)
+            self._ports.append(opened)
+            if not any(port.listening is opened for port in declared):
+                self._take_over(opened)
+
+    def _take_over(self, port: Any) -> None:
+        """Give TLS and the limits to a port that a plugin has opened itself, as plugins of release 0.1 do."""
+        # Twisted's default is 50. Listening again changes only that.
+        if isinstance(port, tcp.Port):
+            cast(Any, port).socket.listen(BACKLOG)
+        port.factory = LimitedFactory(self._secure(port.factory), Peers.CLIENTS)
 
     def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
         start()
@@ -300,71 +304,3 @@ class Greeting(Service):
         log.info("{summary}", summary=self._summary)
         for sentence in self._warnings():
             log.warn("{sentence}", sentence=sentence)
-
-
-def unchanged(factory: IProtocolFactory) -> IProtocolFactory:
-    """Return a factory as it is: its connections aren't encrypted."""
-    return factory
-
-
-@implementer(IStreamServerEndpoint)
-@attrs.define(eq=False, repr=False, slots=False)
-class ReservedPort(Service):
-    """
-    A TCP port. The service binds it when it starts, and accepts connections after `listen`.
-
-    So a port in use is found before the node creates its data directory, although the node listens only afterwards.
-
-    :param secure: wraps the factory of the connections, so that they have TLS.
-    :param peers: who connects to this port.
-    """
-
-    _reactor: Any
-    _host: str
-    _port: int
-    _secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged
-    _peers: Peers = Peers.OPERATORS
-    _socket: socket.socket | None = None
-
-    def privilegedStartService(self) -> None:
-        """
-        Bind the port.
-
-        :raises CannotListenError: it is in use, or this user may not bind it.
-        """
-        try:
-            family, *_, address = socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)[0]
-            self._socket = socket.create_server(address, family=family, backlog=BACKLOG)
-        except OSError as error:
-            # The message of create_server repeats the address. Its context has the original error without it.
-            raise CannotListenError(self._host, self._port, error.__context__ or error) from error
-
-    def startService(self) -> None:
-        """Bind the port, unless `privilegedStartService` has already done so."""
-        super().startService()
-        if self._socket is None:
-            self.privilegedStartService()
-
-    def listen(self, protocolFactory: IProtocolFactory) -> Deferred[IListeningPort]:
-        """Accept connections, including those that arrived since the port was bound."""
-        return execute(self._adopt, protocolFactory)
-
-    def _adopt(self, factory: IProtocolFactory) -> IListeningPort:
-        reserved, self._socket = self._socket, None
-        assert reserved is not None, f"{format_address(self._host, self._port)} is not bound, or served already"
-        with reserved:
-            # The reactor uses a duplicate of this socket.
-            reserved.setblocking(False)
-            limited = LimitedFactory(self._secure(factory), self._peers)
-            port: Any = self._reactor.adoptStreamPort(reserved.fileno(), reserved.family, limited)
-            # Twisted shuts its own sockets down before it closes them, but not adopted ones. Then the port would stay
-            # in use if the program has forked other processes, such as those of a pool.
-            port._shouldShutdown = True
-            return cast(IListeningPort, port)
-
-    def stopService(self) -> None:
-        """Close the port if `listen` was never called. Otherwise, its caller closes it."""
-        super().stopService()
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None

@@ -33,8 +33,8 @@ from txraft.config.reading import load_config
 from txraft.config.reference import render_reference
 from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
+from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses, logs
-from txraft.server.open_files import raise_open_files_limit
 from txraft.server.signals import Reload, handle_signals, open_log
 from txraft.server.supervision import remove_stale_pid_file
 from txraft.storage.writer import MAX_WAIT_S

@@ -1,0 +1,55 @@
+"""One port for the clients of a state machine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.interfaces import IListeningPort
+from twisted.internet.task import LoopingCall
+
+from txraft.frontend.connection import VANISHED_S, ConnectionFactory
+from txraft.net.listening import ReservedPort
+from txraft.net.open_files import Peers
+from txraft.net.tcp import listen_now
+
+
+class Port(ReservedPort):
+    """
+    One port of a `Host`.
+
+    :ivar address: where other servers send clients.
+    :ivar key: the key in raft.conf that has the port; empty if it is one of the plugin's.
+    :ivar listening: the reactor's port, while it is open.
+    """
+
+    def __init__(self, factory: ConnectionFactory, interface: str, port: int, address: str, key: str) -> None:
+        super().__init__(factory.host.reactor, interface, port, peers=Peers.CLIENTS)
+        self.factory = factory
+        self.listens_on = interface, port
+        self.address = address
+        self.key = key
+        self.listening: IListeningPort | None = None
+        self._look_for_vanished = LoopingCall(factory.drop_vanished)
+        self._look_for_vanished.clock = factory.host.reactor
+
+    def privilegedStartService(self) -> None:
+        """Listen on the port."""
+        super().privilegedStartService()
+        self.listening = listen_now(self, self.factory)
+
+    def startService(self) -> None:
+        """Listen on the port, unless `privilegedStartService` already does."""
+        if self.listening is None:
+            self.privilegedStartService()
+        self.running = 1
+        self._look_for_vanished.start(VANISHED_S / 4)
+
+    def stopService(self) -> Deferred[Any]:
+        """Stop listening, and close all connections. See `ConnectionFactory.finish`."""
+        super().stopService()
+        if self._look_for_vanished.running:
+            self._look_for_vanished.stop()
+        listening, self.listening = self.listening, None
+        closed = [] if listening is None else [maybeDeferred(listening.stopListening)]
+        return gatherResults([*closed, self.factory.finish()])
