@@ -38,6 +38,11 @@ MAX_LINES = 4096
 """Long reads are for large values. One with more lines would take long, and exceed the limits of pending requests."""
 
 
+def _has_few_lines(data: bytes) -> bool:
+    # `count` looks at each byte in turn. `replace` searches with memchr, and is many times quicker despite its copy.
+    return len(data) - len(data.replace(b"\n", b"", MAX_LINES + 1)) <= MAX_LINES
+
+
 @implementer(IHalfCloseableProtocol)
 class KeyValueProtocol(Connection):
     """The connection of one client. Beyond `kv_max_connections`, a client gets an error and is disconnected."""
@@ -63,7 +68,7 @@ class KeyValueProtocol(Connection):
     def connectionMade(self) -> None:
         self._context.sessions[self._session.id] = self._session
         self._context.subscribers[self._session.id] = self
-        allow_long_reads(self.transport, lambda data: data.count(b"\n") <= MAX_LINES)
+        allow_long_reads(self.transport, _has_few_lines)
         super().connectionMade()
 
     def refuse(self) -> None:
