@@ -33,7 +33,10 @@ class Links:
 
     def note(self) -> None:
         """Keep links to the right servers. Call this at every flush."""
-        if (key := (contacts_key(self._raft), _knows_the_members(self._raft))) == self._key:
+        raft = self._raft
+        is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
+        # Otherwise, `_knows_the_members` depends only on who leads, which `contacts_key` has.
+        if (key := (contacts_key(raft), _knows_the_members(raft) if is_leaderless else None)) == self._key:
             return
         self._key = key
         if (peers := self.contacts()) != self._peers:

@@ -798,7 +798,9 @@ class RaftNode(Service):
 
     def _apply_slice(self, raft: Raft) -> None:
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
-        if self.snapshots.taker.holds_state or self.replicas.holds_state or self.deployments.holds_state:
+        if self.snapshots.taker.holds_state or self.replicas.holds_state:
+            return
+        if self.deployments.is_leaving and self.deployments.holds_state:
             return
         seconds, reads = self._clock.seconds, self._reads
         deadline = seconds() + self.settings.apply_slice_ms / 1000
