@@ -59,7 +59,7 @@ PARTS = """
 from datetime import timedelta
 from typing import Generic
 from txraft import RaftService, command, helper, query, serve
-from txraft.client import Remote, connect
+from txraft.client import Remote, connect, stale
 
 
 class Queue(Machine, Generic[R]):
@@ -93,6 +93,10 @@ async def use(client: AsyncClient[Shop], deferred_client: DeferredClient[Shop], 
     assert_type(serve(Shop).call_blocking(Shop.mails.put, "a"), int)
     assert_type(await client.part(Shop.mails).peek(), str | None)
     assert_type(service.part(Bank), Bank)
+    assert_type(await client.call(stale(Bank.balance, max_age=5), "ann"), int)
+    assert_type(await service.call(stale(Shop.mails.first)), str | None)
+    assert_type(stale(connect(Bank, "").balance, timedelta(1))("ann"), int)
+    await client.call(stale(Bank.balance), 5)  # wrong
     connect(Shop, "").mails.put(5)  # wrong
     await client.call(Shop.mails.put, 5)  # wrong
     await client.call(Shop.mails.put)  # wrong
