@@ -72,7 +72,7 @@ RULES = {
     "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
     "node storage typed util",
     "server.fit": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions storage typed",
-    "server.tap": "__version__ config errors server storage.writer util",
+    "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
