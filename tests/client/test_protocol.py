@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import ssl
 from math import inf
 
 import pytest
@@ -446,29 +447,38 @@ def test_a_reply_to_no_request_is_garbage() -> None:
     assert client.address != before
 
 
+def ssl_error(reason: str) -> ssl.SSLError:
+    error = ssl.SSLError()
+    error.reason = reason
+    return error
+
+
+WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
+
+
 @pytest.mark.parametrize(
-    ("why", "said"),
+    ("cause", "advice"),
     [
+        (None, WRONG_PORT),
+        (OSError("certificate verify failed, says this alert of TLS "), WRONG_PORT),
+        (ssl_error("WRONG_VERSION_NUMBER"), WRONG_PORT),
         (
-            "broken",
-            "broken (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)",
+            ssl_error("TLSV1_ALERT_INTERNAL_ERROR"),
+            ". The server refuses the certificate in tls_dir, and its log says why",
         ),
-        (
-            "[SSL] tlsv1 alert internal error",
-            "internal error. The server refuses the certificate in tls_dir, and its log",
-        ),
+        (ssl.SSLCertVerificationError(), ". The files in tls_dir are of another cluster, or have expired"),
+        (Exception([("SSL routines", "", "tlsv1 alert unknown ca")]), ""),
     ],
 )
-def test_the_error_says_what_to_check_if_connections_are_closed_without_an_answer(why: str, said: str) -> None:
+def test_the_error_says_what_to_check_if_connections_are_closed_without_an_answer(cause, advice) -> None:
     client = Client("a:1", timeout_s=3)
     call = client.query()
     client.run()
     while call not in client.outcomes:
         if client.address:
-            client.lose(why)
+            client.lose(str(cause), cause)
         client.sleep()
-    assert f"last problem: a:1: {why}" in str(client.outcomes[call])
-    assert said in str(client.outcomes[call])
+    assert str(client.outcomes[call]).endswith(f"last problem: a:1: {cause}{advice}")
 
 
 def test_the_error_names_a_server_that_says_nothing() -> None:

@@ -112,9 +112,9 @@ class Client:
         """Answer all commands and queries with what they ask."""
         self.reply(*[Result(each.id, b"done") for each in self.requests if not isinstance(each, Hello)])
 
-    def lose(self, why: str = "broken") -> None:
+    def lose(self, why: str = "broken", cause: Exception | None = None) -> None:
         """The connection breaks."""
-        self.protocol.disconnected(why, self.now)
+        self.protocol.disconnected(why, self.now, cause)
         self.run()
 
     @property

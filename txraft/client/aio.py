@@ -133,18 +133,18 @@ class AsyncClient(Generic[M]):
 
 
 async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None) -> None:
-    loop, problem = asyncio.get_running_loop(), f"{host} has no address"
+    loop, problem = asyncio.get_running_loop(), OSError(f"{host} has no address")
     try:
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
-        found, problem = [], str(error)
+        found, problem = [], error
     for address in in_random_order(found):
         try:
             await loop.create_connection(lambda: _Connection(link), *address, ssl=tls)
             return
         except OSError as error:
-            problem = str(error)
-    link.lost(problem)
+            problem = error
+    link.lost(str(problem), problem)
 
 
 class _Connection(asyncio.BufferedProtocol):
@@ -165,4 +165,4 @@ class _Connection(asyncio.BufferedProtocol):
         self._link.made(transport.write, transport.abort)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._link.lost(str(error or "the server has closed the connection"))
+        self._link.lost(str(error or "the server has closed the connection"), error)

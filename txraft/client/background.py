@@ -316,7 +316,7 @@ class _Connection:
             with contextlib.suppress(BlockingIOError):
                 data = self._decrypted(self._receive())
         except OSError as error:
-            self._link.lost(str(error))
+            self._link.lost(str(error), error)
         if data:
             self._link.received(data)
 

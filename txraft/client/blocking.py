@@ -379,7 +379,7 @@ class _Client:
                 except TimeoutError:
                     continue
                 except OSError as error:
-                    self._protocol.disconnected(str(error), monotonic())
+                    self._protocol.disconnected(str(error), monotonic(), error)
                     self._disconnect()
         except BaseException:
             # Such as Ctrl-C. It may have come between any two steps. The next thread sends all calls again.

@@ -175,4 +175,4 @@ class _Connection(Protocol):
         self._link.made(partial(write_now, self.transport), self.transport.abortConnection)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._link.lost(why_lost(reason))
+        self._link.lost(why_lost(reason), reason.value)

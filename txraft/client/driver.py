@@ -105,10 +105,10 @@ class Link:
             self._driver.protocol.received(data, self._driver.seconds())
             self._driver.run()
 
-    def lost(self, why: str) -> None:
-        """The connection is lost, or couldn't be made."""
+    def lost(self, why: str, cause: BaseException | None = None) -> None:
+        """The connection is lost, or couldn't be made. See `ClientProtocol.disconnected`."""
         if self._driver.link is self:
-            self._driver.protocol.disconnected(why, self._driver.seconds())
+            self._driver.protocol.disconnected(why, self._driver.seconds(), cause)
             self._driver.run()
 
 

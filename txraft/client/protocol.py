@@ -38,6 +38,7 @@ from txraft.errors import (
     Unavailable,
 )
 from txraft.net.addresses import format_address, parse_address
+from txraft.net.client_tls import TlsFault, tls_fault
 from txraft.typed import packs
 from txraft.typed.calls import name_of_call
 from txraft.typed.wire import (
@@ -97,6 +98,12 @@ REFUSED_S = 0.1
 """It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
 
 _WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
+
+_TLS_ADVICE = {
+    TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir are of another cluster, or have expired",
+    TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
+    TlsFault.EXPLAINED: "",
+}
 
 _COMMAND, _QUERY, _WATCH, _OPEN = range(4)
 """What a call asks for. This isn't an enum, because Python takes much longer to find a member of one."""
@@ -444,14 +451,12 @@ class ClientProtocol:
         self._connection.is_made = True
         self._connection.hello_at = now
 
-    def disconnected(self, why: str, now: float) -> None:
-        """The connection is lost, or couldn't be made."""
+    def disconnected(self, why: str, now: float, cause: BaseException | None = None) -> None:
+        """The connection is lost, or couldn't be made. `why` is for people, and the type of `cause` adds advice."""
         connection = self._connection
-        if "certificate verify failed" in why:
-            why += ". The files in tls_dir are of another cluster, or have expired"
-        elif " alert " in why and "refuses our certificate" not in why:
-            why += ". The server refuses the certificate in tls_dir, and its log says why"
-        elif connection is not None and connection.is_made and connection.welcome is None and " TLS " not in why:
+        if (fault := tls_fault(cause)) is not None:
+            why += _TLS_ADVICE[fault]
+        elif connection is not None and connection.is_made and connection.welcome is None:
             # Other servers' port, `rpc_port`, closes it without a word. So does a server without room.
             why += _WRONG_PORT
         is_refused = connection is not None and not connection.is_made

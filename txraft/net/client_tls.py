@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import ssl
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
@@ -11,6 +12,29 @@ from txraft.util.watched import Watched
 
 _PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
 """The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""
+
+
+class TlsFault(Enum):
+    """What TLS has to do with the end of a client's connection."""
+
+    UNTRUSTED_SERVER = auto()
+    """The client doesn't accept the server's certificate."""
+    REFUSED_CLIENT = auto()
+    """The server has sent an alert, as it does if it doesn't accept the client's certificate."""
+    EXPLAINED = auto()
+    """pyOpenSSL has failed. `txraft.net.tcp.why_lost` has the advice for that."""
+
+
+def tls_fault(error: BaseException | None) -> TlsFault | None:
+    """Return the fault of TLS that this error of a connection shows, or None."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return TlsFault.UNTRUSTED_SERVER
+    if isinstance(error, ssl.SSLError):
+        # `reason` is the name of OpenSSL's constant, such as TLSV1_ALERT_UNKNOWN_CA.
+        return TlsFault.REFUSED_CLIENT if "ALERT" in (getattr(error, "reason", None) or "").split("_") else None
+    # pyOpenSSL may not be installed. Its errors have a list of (library, function, text).
+    is_of_pyopenssl = error is not None and bool(error.args) and isinstance(error.args[0], list)
+    return TlsFault.EXPLAINED if is_of_pyopenssl else None
 
 
 def own_files(directory: str, owner: str = "client") -> tuple[str, str, str]:
