@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, started, wait_until
 from tests.support.real_servers import three_servers
-from txraft import Machine
+from txraft import Machine, command
 from txraft.client import connect
 from txraft.parts import Jobs, Locks
 
@@ -26,6 +26,11 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 class Shop(Machine):
     mails: Jobs[str]
     locks: Locks
+
+    @command
+    def put_all(self, payloads: list[str]) -> None:
+        for payload in payloads:
+            self.mails.put(payload, attempts=1 if payload == "poison" else 5)
 
 
 HEAD = f"""
@@ -50,8 +55,8 @@ class Site:
         self.shop = stack.enter_context(connect(Shop, self.addresses, DEADLINE_S))
 
     def run(self, program: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-u", "-c", HEAD + program, self.addresses, str(self.servers[2].directory)]
-        return self.stack.enter_context(started(command, self._directory))
+        line = [sys.executable, "-u", "-c", HEAD + program, self.addresses, str(self.servers[2].directory)]
+        return self.stack.enter_context(started(line, self._directory))
 
     def wait_for(self, text: str) -> None:
         wait_until(lambda: text in (self._directory / "output").read_text(), f"a program prints {text!r}")
@@ -139,8 +144,7 @@ def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tm
 
     site.servers[2].start(site.stack)
     mails, payloads = site.shop.mails, [*map(str, range(300)), "poison", *map(str, range(300, 1500))]
-    for payload in payloads:
-        mails.put(payload, attempts=1 if payload == "poison" else 5)
+    site.shop.put_all(payloads)
     workers = [site.run(BATCH_WORKER) for _ in range(2)]
     for number, server in enumerate(site.servers):
         wait_until(partial(has_reached, 100 + 400 * number), "more jobs are done")
@@ -155,9 +159,10 @@ def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tm
 
 @pytest.mark.soak
 def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Site) -> None:
+    site.servers[2].start(site.stack)
     mails, worker = site.shop.mails, site.run(BATCH_WORKER.replace("seconds=3", "days=1"))
     mails.put("first")
-    wait_until(lambda: mails.totals().finished, "the worker is idle")
+    wait_until(lambda: mails.totals().finished, "the worker is idle after a short job")
     worker.kill()
     worker.wait()
     mails.put("second", attempts=1)
