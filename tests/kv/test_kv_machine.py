@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine
+from txraft.interfaces import IPreparedRestore, IRestoring, ISnapshotImage, IStateMachine, SnapshotWay
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.kv.store.calls import finish
 from txraft.kv.store.capacity import OUT_OF_MEMORY
@@ -507,3 +507,25 @@ def test_the_short_path_for_sets_does_what_the_usual_one_does() -> None:
         outcomes.append((results, machine.used_bytes, machine.snapshot()))
     assert outcomes[0] == outcomes[1]
     assert {True, CORRUPT, OUT_OF_MEMORY} <= set(outcomes[0][0])
+
+
+def test_only_a_state_of_few_large_strings_is_written_without_a_fork():
+    """The server itself would stall for a huge value, and for the copy of a collection that changes meanwhile."""
+
+    def way_after(*commands):
+        machine = KeyValueMachine()
+        machine.apply(1, [bytes([Op.UPGRADE, 4]), *commands], 0)
+        return machine.snapshot_way
+
+    large = pack_set(b"large", bytes(64 << 10))
+    assert way_after(large, pack_set(b"small", b"1")) is SnapshotWay.INCREMENTAL
+    assert way_after() is SnapshotWay.FORK
+    assert way_after(large, *(pack_set(b"%d" % number, b"1") for number in range(10))) is SnapshotWay.FORK
+    assert way_after(large, pack_set(b"huge", bytes(2 << 20))) is SnapshotWay.FORK
+    assert way_after(large, pack_fields(Op.CALL, [b"sadd", b"set", b"member"])) is SnapshotWay.FORK
+
+
+def test_a_program_can_choose_the_way_of_snapshots():
+    machine = KeyValueMachine()
+    machine.snapshot_way = SnapshotWay.INLINE
+    assert machine.snapshot_way is SnapshotWay.INLINE

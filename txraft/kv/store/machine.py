@@ -144,6 +144,9 @@ def _name_of(request: bytes) -> bytes:
 _SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
 _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
+_FEW_KEYS, _LARGE_BYTES, _STEP_BYTES = 20_000, 16 << 10, 1 << 20
+"""A snapshot needs no fork with at most so many strings, of at least this size on average, and of at most this size."""
+
 
 @implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
 class KeyValueMachine(Keyspace):
@@ -156,7 +159,7 @@ class KeyValueMachine(Keyspace):
     :ivar on_restored: called when a snapshot has replaced the state. `notify` isn't told of the changes in it.
     """
 
-    snapshot_way = SnapshotWay.FORK
+    _chosen_way: SnapshotWay | None = None
     digest_method = METHOD
     newest_level = LEVEL
 
@@ -629,6 +632,26 @@ class KeyValueMachine(Keyspace):
     def snapshot(self) -> list[bytes]:
         """See `IStateMachine`. Servers with the same state return the same bytes."""
         return list(self._chunks(self._state, self._watched))
+
+    @property
+    def snapshot_way(self) -> SnapshotWay:
+        """
+        See `ISnapshotImage`. Unless you set it, it is `FORK`, or `INCREMENTAL` for a state of few large strings.
+
+        After a fork, the first write to each page of memory is a page fault. With such a state, these faults cost more
+        than the whole snapshot, and each step of `image` is short.
+        """
+        if self._chosen_way is not None:
+            return self._chosen_way
+        values = self._state.values()
+        is_few_large = 0 < len(values) <= min(_FEW_KEYS, self.used_bytes // _LARGE_BYTES)
+        if is_few_large and all(type(value) is bytes and len(value) <= _STEP_BYTES for value in values):
+            return SnapshotWay.INCREMENTAL
+        return SnapshotWay.FORK
+
+    @snapshot_way.setter
+    def snapshot_way(self, way: SnapshotWay) -> None:
+        self._chosen_way = way
 
     def image(self) -> Iterator[bytes]:
         """See `ISnapshotImage`. Cost: a copy of the dict. Collections are copied later, before they change."""
