@@ -270,6 +270,23 @@ class QuestionTests(ClientTestCase):
         self.assertNoResult(waiting)
         self.assertEqual(self.result(waiting, seconds=2), {"waiting_for": []})
 
+    def test_unavailable_counts_only_if_no_other_server_says_otherwise(self) -> None:
+        def says(state: str) -> Any:
+            return lambda path, body: (200, {"verdict": {"state": state}})
+
+        self.servers.handlers = {A: lambda path, body: refusal(NotLeader(None)), B: says("unavailable")}
+        client = self.client(A, B, C)
+        self.assertEqual((self.result(client.health())["verdict"]["state"], client.last_asked), ("unavailable", B))
+        self.servers.handlers[C] = says("degraded")
+        self.assertEqual((self.result(client.health())["verdict"]["state"], client.last_asked), ("degraded", C))
+
+    def test_a_call_waits_for_an_election_and_then_reports_the_server_that_runs(self) -> None:
+        self.servers.handlers = {B: follower_of(None)}
+        calling = self.client(A, B, C).call({"method": "deposit"})
+        self.servers.pass_time(9)
+        self.assertNoResult(calling)
+        self.assertEqual(self.result(calling, seconds=2).code, "not_leader")
+
     def test_members_come_from_the_leader_if_it_answers(self) -> None:
         def told(lag: int | None) -> Any:
             member = {"server_id": "b:29922", "is_leader": True, "admin_address": B, "lag": lag}

@@ -8,15 +8,24 @@ for that, and `asking` sends each single request.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from urllib.parse import urlencode
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 
-from txraft.admin.asking import Answer, Asker, Download, ErrorResponse, read_address
-from txraft.admin.failover import ATTEMPTS, AnyLockServer, AnyMember, BestVerdict, EachOnce, TheLeader, Unavailable
-from txraft.admin.problems import BadRequest, Interrupted, NoAnswer, Silence, Unreachable
+from txraft.admin.asking import Answer, Asker, Download, ErrorResponse, problem_in, read_address
+from txraft.admin.failover import (
+    ATTEMPTS,
+    AnyServer,
+    TheLeader,
+    Unavailable,
+    gives_no_results,
+    is_of_one_server,
+    may_pass,
+)
+from txraft.admin.problems import BadAnswer, BadRequest, CallUnknown, Interrupted, NoAnswer, Silence, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
 from txraft.errors import NotLeader, TxraftError
@@ -247,8 +256,23 @@ class AdminClient:
 
         :param is_once: repeat the request only if it is certain that nothing was done.
         """
-        failover = AnyMember(self.last_asked, self._known, self._asker.clock.seconds, self._timeout_s, is_once)
-        return await self._ask(failover, lambda server: self._held_open(server, path, body, download, show))
+        seconds, give_up_at = self._asker.clock.seconds, math.inf
+
+        async def send(server: str) -> Answer:
+            nonlocal give_up_at
+            try:
+                return await self._held_open(server, path, body, download, show)
+            except TxraftError as error:
+                if is_once and isinstance(error, NoAnswer | BadAnswer):
+                    raise CallUnknown(error) from None
+                # Not from the beginning, because a watch or a download may have run for long before it failed.
+                give_up_at = min(give_up_at, seconds() + self._timeout_s)
+                raise
+
+        def may_wait(error: TxraftError) -> bool:
+            return isinstance(error, ErrorResponse) and seconds() < give_up_at
+
+        return await self._ask(AnyServer(self._last_first, is_of_one_server, may_wait), send)
 
     # -- jobs and locks
 
@@ -287,22 +311,31 @@ class AdminClient:
         return Deferred.fromCoroutine(self._lock(f"/v1/locks/{action}", body, attempt_s, patience_s))
 
     async def _lock(self, path: str, body: Answer, attempt_s: float, patience_s: float) -> Answer:
-        clock = self._asker.clock
-        give_up_at = clock.seconds() + patience_s
-        failover = AnyLockServer(
-            # The server that has answered last comes first, so a renewal doesn't wait for one that is down.
-            known=lambda: [*dict.fromkeys([self.last_asked, *self._known()])],
-            given=self._servers,
-            cluster=lambda: self._cluster,
-            is_late=lambda: clock.seconds() >= give_up_at,
-        )
-        answer = await self._ask(
-            failover, lambda server: self._asker.ask(server, "POST", path, body | failover.cluster, attempt_s)
-        )
+        seconds, before = self._asker.clock.seconds, self._cluster
+        give_up_at = seconds() + patience_s
+
+        async def send(server: str) -> Answer:
+            # Other clusters refuse a request that names ours. The second one to the same server accepts any cluster.
+            cluster = {} if server in failover.failures else before
+            try:
+                return await self._asker.ask(server, "POST", path, body | cluster, attempt_s)
+            except ErrorResponse as error:
+                if cluster and error.code == "not_found" and server in self._servers:
+                    # If no member answers, the cluster at the user's address may be a restored or recovered one.
+                    failover.once_more.append(server)
+                raise
+
+        def may_wait(error: TxraftError) -> bool:
+            # Before the first answer, the addresses or the token are probably wrong.
+            return seconds() < give_up_at and bool(self._cluster or may_pass(error))
+
+        # The server that has answered last comes first, so a renewal doesn't wait for one that is down.
+        failover = AnyServer(self._last_first, lambda error: problem_in(error).code != "bad_request", may_wait)
+        answer = await self._ask(failover, send)
         self.last_asked, self._cluster = failover.server, {"cluster_id": answer["cluster_id"]}
         self._members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
         # A token of one cluster means nothing in another.
-        is_void = "token" in body and failover.before not in ({}, self._cluster)
+        is_void = "token" in body and before not in ({}, self._cluster)
         return answer | {"is_held": False} if is_void else answer
 
     # -- snapshots and backups
@@ -363,7 +396,7 @@ class AdminClient:
                 return address
         raise NotLeader(None)
 
-    async def _ask(self, failover: EachOnce, send: Callable[[str], Awaitable[Answer]]) -> Answer:
+    async def _ask(self, failover: AnyServer | TheLeader, send: Callable[[str], Awaitable[Answer]]) -> Answer:
         """Send a request to one server after another, until one answers or `failover` gives up."""
         while True:
             try:
@@ -377,29 +410,29 @@ class AdminClient:
         return self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
 
     async def _anywhere(self, path: str) -> Answer:
-        def send(server: str) -> Deferred[Answer]:
-            self.last_asked = server
-            return self._get(server, path)
+        return await self._each_once(lambda server: self._get(server, path), gives_no_results)
 
-        return await self._ask(EachOnce(self._known()), send)
+    async def _each_once(
+        self, send: Callable[[str], Awaitable[Answer]], may_repeat: Callable[[TxraftError], bool]
+    ) -> Answer:
+        failover = AnyServer(self._known, may_repeat)
+        try:
+            return await self._ask(failover, send)
+        finally:
+            # This names the server whose answer or failure the caller gets.
+            self.last_asked = failover.server
 
     async def _health(self) -> Answer:
         async def send(server: str) -> Answer:
-            self.last_asked = server
             health = await self._get(server, "/v1/health")
             if health["verdict"]["state"] == "unavailable":
-                raise Unavailable(server, health)
+                raise Unavailable(health)
             return health
 
-        # `last_asked` must name the server whose answer or failure the caller gets.
         try:
-            return await self._ask(BestVerdict(self._known()), send)
+            return await self._each_once(send, lambda error: True)
         except Unavailable as first:
-            self.last_asked = first.server
             return first.health
-        except TxraftError:
-            self.last_asked = self._known()[0]
-            raise
 
     async def _members(self) -> Answer:
         answer = await self._anywhere("/v1/members")
@@ -424,6 +457,9 @@ class AdminClient:
     def _known(self) -> list[str]:
         """Return the servers that the caller named, then the members that these have named."""
         return [*self._servers, *(server for server in self._members_seen if server not in self._servers)]
+
+    def _last_first(self) -> list[str]:
+        return [self.last_asked, *self._known()]
 
     async def _held_open(
         self,
