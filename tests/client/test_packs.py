@@ -138,6 +138,13 @@ def test_a_call_that_ended_with_nothing_done_is_not_sent_in_its_refused_pack():
     assert [calls_in(each.body) for each in sent(client)] == [[add(2), add(3)]]
 
 
+def test_the_calls_of_a_pack_that_is_refused_for_good_are_tried_alone():
+    client = allowed()
+    send(client, add(1), add(2))
+    client.refuse(Reason.REFUSED)
+    assert [each.body for each in sent(client)] == [add(1), add(2)]
+
+
 def test_a_pack_that_nobody_waits_for_frees_its_place():
     client = allowed(window=2)
     for each in send(client, add(1), add(2)):
@@ -217,8 +224,26 @@ def test_each_call_has_its_own_exception_and_its_own_64_kib():
     assert isinstance(packed[2], AnswerNotKept) and result_of(Ledger.fill, packed[3]) == bytes(longest)
 
 
-def test_a_pack_has_a_limit_of_calls():
+def test_the_longest_answer_passes_through_a_snapshot():
     cluster, network = started()
+    client = network.client(machine=Ledger)
+    together(cluster, client, (Ledger.add, 1), (Ledger.fill, 1))
+    assert {*map(len, together(cluster, client, *[(Ledger.fill, 65_000)] * 100))} == {65_004}
+    assert [*map(len, packs_of(cluster))] == [100]
+    node = cluster.elect()
+    kept = b"".join(node.sessions.chunks())
+    node.take_snapshot()
+    cluster.run(1)
+    network.crash(node.settings.server_id)
+    cluster.start(node.settings.server_id)
+    cluster.run(1)
+    restarted = cluster.node(node.settings.server_id)
+    assert restarted._state.origin and b"".join(restarted.sessions.chunks()) == kept
+
+
+def test_a_pack_has_a_limit_of_calls_and_a_follower_forwards_it_in_one_message():
+    cluster, network = started(max_append_bytes=1024)
+    network.unreachable = {cluster.elect().settings.server_id}
     client = network.client(machine=Ledger)
     together(cluster, client, (Ledger.add, 1), (Ledger.add, 1))
     client.protocol._connection.costs.by_name["add"] = 1

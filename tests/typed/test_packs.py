@@ -130,13 +130,13 @@ def apply(state, first_index, *entries):
 
 
 def test_a_repeated_pack_has_its_long_answer_also_after_a_snapshot():
-    state, entry = opened(), SessionPack(SESSION, 1, 1, pack(*[(Game.fill, 60_000)] * 3))
+    state, entry = opened(), SessionPack(SESSION, 1, 1, pack(*[(Game.fill, 60_000)] * 9))
     first, second = apply(state, 3, entry, entry)
     restored = SessionTable()
     for chunk in state.sessions.image():
         restored.add(chunk)
-    assert first == second == restored.admit(entry) and len(first) > 180_000
-    assert state.machine.machine.runs == 3
+    assert first == second == restored.admit(entry) and len(first) > 2 * table.PIECE_BYTES
+    assert state.machine.machine.runs == 9
 
 
 def test_the_answers_that_are_kept_at_the_limit_do_not_depend_on_the_runs(monkeypatch):

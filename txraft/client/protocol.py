@@ -674,6 +674,12 @@ class ClientProtocol:
             return refused.text or "not the leader"
         if refused.reason is Reason.RESULT_LOST and call.kind is not _OPEN:
             self._end(call, AnswerNotKept(refused.text))
+        elif refused.reason is Reason.REFUSED and call.members and not call.is_in_doubt:
+            # Its calls alone may be welcome, for example if the leader has a lower `max_command_bytes`.
+            members = self._unpack(call)
+            for member in members:
+                member.is_alone = True
+            self._send_again(members)
         elif refused.reason is Reason.REFUSED and call.kind is not _OPEN:
             self._fail(call, Refusal(refused.text))
         else:

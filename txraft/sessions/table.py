@@ -24,6 +24,7 @@ comparisons of replicas (`txraft.sessions.comparisons`), the idempotency keys, a
     "O"  the same, for a session that "O" has opened
     "a"  an answer: 8 bytes sequence, 4 length; then the answer, see `results`. In a session of the kind "O", 4
          bytes with the CRC-32 of the command follow
+    "+"  the next piece of a long answer, which only a pack has: 8 bytes sequence, 4 length; then the piece
 """
 
 from __future__ import annotations
@@ -61,6 +62,9 @@ from txraft.sessions.users import LETTER, ChangeKind, UserChange, UserTable
 CHUNK_BYTES = 64 << 10
 """The approximate size of a chunk of the table in a snapshot."""
 
+PIECE_BYTES = 256 << 10
+"""A longer answer is divided, since a chunk must fit into one record of the snapshot file."""
+
 MAX_SEQUENCE = 2**64 - 1
 
 MAX_ANSWERS_BYTES = 1 << 30
@@ -81,7 +85,7 @@ _OF_SESSION = struct.calcsize(">cQI")  # So many bytes at the beginning are the 
 _SESSION = struct.Struct(">QIQI")
 _ANSWER = struct.Struct(">QI")
 _CHECKSUM = struct.Struct(">I")
-_OPEN, _OPEN_CHECKED, _IN_SESSION, _PACK, _ANSWERED = b"o", b"O", b"c", b"p", b"a"
+_OPEN, _OPEN_CHECKED, _IN_SESSION, _PACK, _ANSWERED, _PIECE = b"o", b"O", b"c", b"p", b"a", b"+"
 _ID = re.compile(r"([1-9]\d{0,18})-([0-9a-f]{8})", re.ASCII)
 _PENDING = b""
 CARRY_OUT = object()
@@ -430,14 +434,17 @@ class SessionTable:
                 at = self.comparisons.read(chunk, at)
             elif letter in OF_KEYS:
                 at = self.idempotency.read(chunk, at)
-            elif letter == _ANSWERED and session is not None:
+            elif letter in (_ANSWERED, _PIECE) and session is not None:
                 sequence, length = _ANSWER.unpack_from(chunk, at + 1)
                 at += 1 + _ANSWER.size + length
-                session.answers[sequence] = chunk[at - length : at]
+                if letter == _PIECE and sequence not in session.answers:
+                    raise ValueError(f"the session table is incomplete: answer {sequence} lacks its beginning")
+                before = session.answers[sequence] if letter == _PIECE else b""
+                session.answers[sequence] = before + chunk[at - length : at]
                 self._answers_bytes += length
                 if at > len(chunk):
                     raise ValueError(f"the session table is incomplete: an answer lacks {at - len(chunk)} bytes")
-                if session.checksums is not None:
+                if session.checksums is not None and letter == _ANSWERED:
                     [session.checksums[sequence]] = _CHECKSUM.unpack_from(chunk, at)
                     at += _CHECKSUM.size
             else:
@@ -470,7 +477,11 @@ def _items(sessions: Iterable[tuple[Key, _Session]]) -> Iterator[bytes]:
         yield (_OPEN if checksums is None else _OPEN_CHECKED) + _SESSION.pack(*key, session.lowest, session.max_answers)
         for sequence, answer in session.answers.items():
             checksum = b"" if checksums is None else _CHECKSUM.pack(checksums[sequence])
-            yield _ANSWERED + _ANSWER.pack(sequence, len(answer)) + answer + checksum
+            piece = answer[:PIECE_BYTES]
+            yield _ANSWERED + _ANSWER.pack(sequence, len(piece)) + piece + checksum
+            for start in range(PIECE_BYTES, len(answer), PIECE_BYTES):
+                piece = answer[start : start + PIECE_BYTES]
+                yield _PIECE + _ANSWER.pack(sequence, len(piece)) + piece
 
 
 def _chunks(items: Iterable[bytes]) -> Iterator[bytes]:
