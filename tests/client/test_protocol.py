@@ -23,6 +23,7 @@ from txraft.typed.wire import (
     Result,
     Unchanged,
     Watch,
+    Welcome,
 )
 
 
@@ -479,6 +480,22 @@ def test_the_error_says_what_to_check_if_connections_are_closed_without_an_answe
             client.lose(str(cause), cause)
         client.sleep()
     assert str(client.outcomes[call]).endswith(f"last problem: a:1: {cause}{advice}")
+
+
+def test_a_user_that_is_removed_while_the_session_is_opened_gets_an_error_and_may_come_back() -> None:
+    client = Client("a:1")
+    call = client.command()
+    client.run()
+    client.welcome()
+    client.refuse(Reason.REFUSED)
+    client.reply(Welcome(VERSION, (), "", 1000, True, "no such user", "no such user"))
+    client.sleep()
+    assert str(client.outcomes[call]) == "no such user"
+    client.reply(Welcome(VERSION, (), "", 1000, True))
+    client.command()
+    client.run()
+    client.grant("S")
+    assert len(client.commands) == 1
 
 
 def test_the_error_names_a_server_that_says_nothing() -> None:

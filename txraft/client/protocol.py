@@ -792,6 +792,11 @@ class ClientProtocol:
         """Return False if the call must wait. Ends the call if it can't be sent at all."""
         if call.is_over:
             return True
+        if call.kind is _OPEN:
+            # No caller waits for it. If the user has lost the right since its first attempt, the commands fail below.
+            if welcome.no_commands:
+                call.is_over, self._is_opening = True, False
+            return True
         if refusal := welcome.no_commands if call.kind is _COMMAND else welcome.no_queries:
             self._fail(call, NotAllowed(refusal))
             return True
