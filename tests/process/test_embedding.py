@@ -140,7 +140,7 @@ def test_a_failed_server_ends_its_calls_and_leaves_the_program_alone(tmp_path: p
     asyncio.run(main())
 
 
-def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path: pathlib.Path) -> None:
+def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path: pathlib.Path, monkeypatch) -> None:
     paths = configure(tmp_path, 3)
 
     async def main() -> None:
@@ -161,6 +161,14 @@ def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path:
             assert sorted(await pending) == list(range(1, 51))
             servers.remove(leader)
             assert await servers[0].call(Bank.balance, "ann") == 50
+            # Now no server is left to answer.
+            monkeypatch.setattr("txraft.server.embedding.FAILOVER_S", 0.05)
+            servers[1].node.fail_with(StorageError("the disk is gone"))
+            unanswered = asyncio.create_task(servers[0].call(Bank.deposit, "ann", 1))
+            await asyncio.sleep(0)
+            servers[0].node.fail_with(StorageError("this disk, too"))
+            with pytest.raises((Unavailable, OutcomeUnknown), match="this server has stopped: this disk, too"):
+                await unanswered
 
     asyncio.run(main())
 
