@@ -264,6 +264,7 @@ class Slow:
         self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.held: SimpleQueue[tuple[socket.socket, Command]] = SimpleQueue()
         self.sessions = 0
+        self.amounts: list[int] = []
         threading.Thread(target=serve, args=(listener, self._answer), daemon=True).start()
 
     def _answer(self, connection: socket.socket) -> None:
@@ -283,6 +284,7 @@ class Slow:
 
     def go(self, connection: socket.socket, command: Command) -> None:
         amount = command.body[-1]
+        self.amounts.append(amount)
         connection.sendall(encode(Result(command.id, encode_result(signature_of(Bank.deposit), amount))))
 
 
@@ -346,6 +348,24 @@ def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_thei
         slow.go(connection, repeated)
         assert other.result(10) == 2
         assert slow.held.empty(), "the interrupted call isn't repeated"
+
+
+@pytest.mark.parametrize("step", ["command", "received"])
+def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_loses_nor_doubles_it(slow, step):
+    with connect(Bank, slow.address) as bank:
+        protocol = bank.txraft_client._protocol
+        first = in_thread(bank.deposit, "slow", 1)
+        slow.held.get(timeout=10)
+
+        def interrupted(*arguments):
+            delattr(protocol, step)
+            getattr(protocol, step)(*arguments)
+            raise KeyboardInterrupt
+
+        setattr(protocol, step, interrupted)
+        assert in_thread(bank.deposit, "ann", 2).result(10) == 2
+        assert isinstance(first.exception(10), KeyboardInterrupt)
+        assert slow.amounts == [2]
 
 
 def test_a_call_whose_outcome_an_interruption_has_lost_ends_as_unknown(slow, monkeypatch):

@@ -258,7 +258,8 @@ class _Client:
         self._news: deque[_Call] = deque()  # Calls that have come or left, and the protocol object doesn't know it.
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
-        self._is_polling = False
+        self._outcomes: list[tuple[int, bytes | Exception]] = []
+        self._is_polling = self._is_starting = False
         self._pid = os.getpid()
 
     @property
@@ -388,19 +389,26 @@ class _Client:
             raise
 
     def _take_news(self) -> None:
-        while self._news:
-            call = self._news.popleft()
+        """Tell the protocol object of calls that have come or left. The next thread goes on if this is interrupted."""
+        news = self._news
+        if self._is_starting:
+            # The protocol object may have the interrupted call, but hasn't sent it yet.
+            self._protocol.give_up_all_but(self._begun)
+        while news:
+            call = news[0]
             if call.is_over:
-                self._begun.pop(call.id, None)
                 self._protocol.give_up(call.id)
-            elif call.start is not None:
+                self._begun.pop(call.id, None)
+            elif call.start is not None and not call.id:
+                self._is_starting = True
                 try:
                     call.id = call.start()
+                    self._begun[call.id] = call
                 except TypeError as error:
                     call.outcome = error
                     call.wake()
-                else:
-                    self._begun[call.id] = call
+            news.popleft()
+        self._is_starting = False
 
     def _apply_limit(self, call: _Call, limit: _Limit, now: float) -> None:
         if limit.closed.is_set:
@@ -412,11 +420,14 @@ class _Client:
     def _act(self, now: float) -> Ready:
         """Ask the protocol object, and hand out the outcomes."""
         ready = self._protocol.ready(now)
-        for call_id, outcome in ready.outcomes:
-            # An interrupted call may have left its outcome behind.
-            if (call := self._begun.pop(call_id, None)) is not None:
+        # They stay here until all are handed out, in case this thread is interrupted.
+        self._outcomes += ready.outcomes
+        for call_id, outcome in self._outcomes:
+            if (call := self._begun.get(call_id)) is not None:
                 call.outcome = outcome
                 call.wake()
+                del self._begun[call_id]
+        self._outcomes = []
         if ready.disconnect:
             self._disconnect()
         self._unsent += ready.data

@@ -20,7 +20,7 @@ from __future__ import annotations
 import copy
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import count, islice, repeat
 from math import inf
 
@@ -410,6 +410,11 @@ class ClientProtocol:
         if call_id in self._calls:
             self._forget(self._calls[call_id])
 
+    def give_up_all_but(self, call_ids: Container[int]) -> None:
+        """Forget the calls whose ids the driver never got, because an exception has interrupted it."""
+        for call_id in [each for each in self._calls if each not in call_ids]:
+            self.give_up(call_id)
+
     def expire(self, call_id: int, why: str) -> None:
         """End a call before its timeout, if it isn't over. Its outcome is the error of a timeout, which says `why`."""
         if call_id in self._calls:
@@ -499,9 +504,10 @@ class ClientProtocol:
             self._send_again(refused)
         connect = self._connect(now)
         data = self._fill(self._connection, now) if self._connection is not None else b""
-        must_disconnect, self._must_disconnect = self._must_disconnect, False
-        outcomes, self._outcomes = self._outcomes, []
-        return Ready(must_disconnect, connect, data, outcomes, self._wake_at())
+        ready = Ready(self._must_disconnect, connect, data, self._outcomes, self._wake_at())
+        # Last, so that Ctrl-C loses no outcome.
+        self._must_disconnect, self._outcomes = False, []
+        return ready
 
     def _wake_at(self) -> float:
         deadline = next(iter(self._calls.values())).deadline if self._calls else inf
