@@ -6,7 +6,7 @@ import asyncio
 import socket
 import ssl
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Generic, TypeVar, cast
 
 from txraft.client.blocking import RECEIVE_BYTES, Twins
@@ -77,8 +77,7 @@ class AsyncClient(Generic[M]):
         :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         """
         method = self._methods[method]
-        assert self._driver is not None, "use the client in `async with`"
-        result: R = result_of(method, await self._home.outcome(self._driver, method, args, kwargs))
+        result: R = result_of(method, await self._outcome(method, args, kwargs))
         return result
 
     @typed_like(AnyClient.watch)
@@ -118,11 +117,11 @@ class AsyncClient(Generic[M]):
         )
         return part_for(self._arguments[0], part, caller)
 
-    async def _outcome(
+    def _outcome(
         self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None
-    ) -> bytes | Exception:
+    ) -> Awaitable[bytes | Exception]:
         assert self._driver is not None, "use the client in `async with`"
-        return await self._home.outcome(self._driver, method, args, kwargs, seen, timeout_s)
+        return self._home.outcome(self._driver, method, args, kwargs, seen, timeout_s)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
         attempt = asyncio.ensure_future(_connect(link, host, port, self._tls))
