@@ -104,7 +104,7 @@ class ValueTests(SynchronousTestCase):
         self.assertEqual((config.server_catch_up_rounds, config.http_server_port), (10, 29998))
 
     def test_a_server_needs_an_address_that_others_can_reach(self) -> None:
-        problem = "'0.0.0.0' means all addresses of a machine: name the one that other servers can reach"
+        problem = "'0.0.0.0' means all addresses of a host: name the one that other servers can reach"
         self.assertEqual(problems_of("servers=127.0.0.1,0.0.0.0"), [f"raft.conf:1: servers: {problem}"])
         self.assertEqual(problems_of("server_id=0.0.0.0"), [f"raft.conf:1: server_id: {problem}"])
 
@@ -121,7 +121,7 @@ class RuleTests(SynchronousTestCase):
             "max_election_timeout=100": "min_election_timeout=150 must be less than max_election_timeout=100",
             "heartbeat_rate=150": "heartbeat_rate=150 must be less than min_election_timeout=150",
             "fsync=no": "fsync=no can lose acknowledged writes; add accept_data_loss=yes",
-            "http_bind_ip=0.0.0.0": "http_bind_ip=0.0.0.0 lets other machines connect, so it needs admin_token_file",
+            "http_bind_ip=0.0.0.0": "http_bind_ip=0.0.0.0 lets other hosts connect, so it needs admin_token_file",
             "monitor_token_file=/x": "monitor_token_file=/x has no effect, because everybody may change the cluster",
             "max_append_bytes=4 MiB\nmax_message_bytes=4 MiB": (
                 "max_append_bytes=4194304 must be at least 4 KiB less than max_message_bytes=4194304"

@@ -273,9 +273,7 @@ def test_a_server_that_is_not_in_the_list_waits_to_be_added():
 
 def test_debians_address_for_the_own_name_is_explained(hosts):
     hosts |= {"n1": "127.0.1.1", "n2": "10.0.0.2"}
-    assert problem("interface=n1\nservers=n1,n2").startswith(
-        "raft.conf:1: interface=n1 means 127.0.1.1 on this machine"
-    )
+    assert problem("interface=n1\nservers=n1,n2").startswith("raft.conf:1: interface=n1 means 127.0.1.1 on this host")
     assert "127.0.1.1" in parse("interface=n1").warnings[0]
     assert "kv_interface=n1 means 127.0.1.1" in report.warnings(parse("kv_interface=n1"))[0]
     assert parse("interface=n1\nservers=n1,n2\nrpc_bind_ip=0.0.0.0").warnings == ()

@@ -144,7 +144,7 @@ class OptionsTests(SynchronousTestCase):
         code, _ = self.ended(*arguments)
         self.assertEqual(
             code,
-            "--set http_bind_ip: http_bind_ip=0.0.0.0 lets other machines connect, so it needs admin_token_file, or "
+            "--set http_bind_ip: http_bind_ip=0.0.0.0 lets other hosts connect, so it needs admin_token_file, or "
             "tls_dir without accept_no_tls",
         )
         token = self.directory / "token"
@@ -169,7 +169,7 @@ class OptionsTests(SynchronousTestCase):
         ):
             self.config.write_text(f"servers=127.0.0.1\n{line}\n")
             code, _ = self.ended("--config", str(self.config), "--check-config")
-            expected = f"{self.config}:2: {key}: other machines can connect to {address} without encryption. Make"
+            expected = f"{self.config}:2: {key}: other hosts can connect to {address} without encryption. Make"
             self.assertIn(expected, str(code))
             self.assertIn("`raftctl certs`", str(code))
             code, _ = self.ended("--config", str(self.config), "--check-config", "--set", "accept_no_tls=yes")
@@ -180,7 +180,7 @@ class OptionsTests(SynchronousTestCase):
         self.config.write_text("data_dir=.\nrpc_bind_ip=0.0.0.0\n")
         code, printed = self.ended("--config", str(self.config), "--check-config")
         self.assertEqual(code, 0)
-        self.assertIn("warning: Other machines can connect to 0.0.0.0:29922 without encryption.", printed)
+        self.assertIn("warning: Other hosts can connect to 0.0.0.0:29922 without encryption.", printed)
 
     def test_an_empty_file_is_refused(self) -> None:
         self.config.write_text("# nothing\n")
@@ -334,7 +334,7 @@ def test_a_port_that_a_plugin_opens_for_other_machines_needs_encryption(server: 
     path.write_text("\n".join([*lines, "state_machine=open_plugin:plugin", f"open_port={port}", ""]))
     command = [*TWISTD, "-n", "--pidfile=", "raftcore", "--config", "raft.conf"]
     refused = run(command, server.directory)
-    expected = f"state_machine: other machines can connect to 0.0.0.0:{port} without encryption. Make certificates"
+    expected = f"state_machine: other hosts can connect to 0.0.0.0:{port} without encryption. Make certificates"
     assert (refused.returncode, expected in refused.stdout) == (1, True), refused.stdout
     with started([*command, "--set", "accept_no_tls=yes"], server.directory):
         wait_until(lambda: is_open(port), "the port is open")

@@ -370,12 +370,12 @@ def _parse_interface(text: str) -> str:
         return text if is_wildcard(text) else interface_address(text)
     except ValueError as error:
         kind = UnknownName if isinstance(error, UnknownName) else ValueError
-        raise kind("is not a network interface, an IP address or a host name of this machine") from None
+        raise kind("is not a network interface, an IP address or a name of this host") from None
 
 
 def _doubt_interface(host: str) -> str:
     own = hidden_loopback(host)
-    return f"means {own} on this machine, so only local clients can connect" if own else ""
+    return f"means {own} on this host, so only local clients can connect" if own else ""
 
 
 def _parse_public_address(text: str) -> str:
@@ -386,7 +386,7 @@ def _parse_public_address(text: str) -> str:
     except ValueError:
         raise ValueError("is not an address with a port; use host:port") from None
     if is_wildcard(host):
-        raise ValueError("can't be reached from other machines; use the address of this machine")
+        raise ValueError("can't be reached from other hosts; use the address of this host")
     return format_address(host, port)
 
 

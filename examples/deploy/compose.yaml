@@ -1,4 +1,4 @@
-# Three encrypted servers on one machine.
+# Three encrypted servers on one host.
 #
 #   docker build -f examples/deploy/Dockerfile -t txraft .
 #   docker compose -f examples/deploy/compose.yaml up -d

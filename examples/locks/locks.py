@@ -1,4 +1,4 @@
-"""Locks for programs on several machines, and elections among them. See `held`."""
+"""Locks for programs on several hosts, and elections among them. See `held`."""
 
 import asyncio
 import contextlib

@@ -114,7 +114,7 @@ def test_ip_addresses_and_host_names_are_kept(name: str, host: str) -> None:
 
 @pytest.mark.parametrize("name", ["0.0.0.0", "::", "0::0"])
 def test_a_wildcard_address_is_refused(name: str) -> None:
-    with pytest.raises(ValueError, match="means all addresses of this machine"):
+    with pytest.raises(ValueError, match="means all addresses of this host"):
         interface_address(name)
 
 
@@ -123,7 +123,7 @@ def test_an_unknown_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
-    with pytest.raises(ValueError, match=r"'eth9' is not a network interface of this machine, and can't be resolved"):
+    with pytest.raises(ValueError, match=r"'eth9' is not a network interface of this host, and can't be resolved"):
         interface_address("eth9")
 
 

@@ -67,7 +67,7 @@ class Config:
         ADDRESS,
         "127.0.0.1",
         "This server's address: a network interface such as eth0, an IP address, or a host name. The other servers "
-        "connect to it, so it can't be a loopback address if they are on other machines. Together with rpc_port it is "
+        "connect to it, so it can't be a loopback address if they are on other hosts. Together with rpc_port it is "
         "the server's id.",
         section="Servers and ports",
     )
@@ -78,7 +78,7 @@ class Config:
         IP_ADDRESS,
         None,
         "IP address on which rpc_port, client_port and api_port listen, if it differs from that of `interface`. Set it "
-        "if the other servers reach this machine through NAT.",
+        "if the other servers reach this host through NAT.",
     )
     server_id: str = key(
         ADDRESS,
@@ -271,7 +271,7 @@ class Config:
     http_bind_ip: str = key(
         IP_ADDRESS,
         "127.0.0.1",
-        "IP address on which http_server_port listens. Change it to manage this server from other machines. They "
+        "IP address on which http_server_port listens. Change it to manage this server from other hosts. They "
         "then need an operator's certificate, or with accept_no_tls=yes, the secret in admin_token_file.",
     )
     http_host_names: tuple[str, ...] | None = key(
@@ -335,7 +335,7 @@ class Config:
     manhole_ssh_bind_ip: str = key(
         IP_ADDRESS,
         "127.0.0.1",
-        "IP address on which manhole_ssh_port listens. Change it to log in from other machines.",
+        "IP address on which manhole_ssh_port listens. Change it to log in from other hosts.",
     )
     manhole_host_key: str = key(
         PATH,
@@ -489,7 +489,7 @@ class Config:
 
     @property
     def admin_address(self) -> str:
-        """The admin HTTP's host:port for operators on other machines, or empty if they can't reach it."""
+        """The admin HTTP's host:port for operators on other hosts, or empty if they can't reach it."""
         if self.http_server_port is None or (is_loopback(self.http_bind_ip) and not is_loopback(self.interface)):
             return ""
         host = self.interface if is_wildcard(self.http_bind_ip) else self.http_bind_ip

@@ -149,7 +149,7 @@ _RULES = (
     Rule(
         ("http_bind_ip", "admin_token_file"),
         lambda config: is_loopback(config.http_bind_ip) or _knows_operators(config),
-        "{0} lets other machines connect, so it needs admin_token_file, or tls_dir without accept_no_tls",
+        "{0} lets other hosts connect, so it needs admin_token_file, or tls_dir without accept_no_tls",
     ),
     Rule(
         ("monitor_token_file", "admin_token_file"),
@@ -514,8 +514,8 @@ class _Reading:
         if own is None:
             return
         problem = (
-            f"interface={host} means {own} on this machine, so other machines can't connect. Set "
-            f"rpc_bind_ip to this machine's address or to 0.0.0.0, or correct {host} in /etc/hosts"
+            f"interface={host} means {own} on this host, so other hosts can't connect. Set "
+            f"rpc_bind_ip to this host's address or to 0.0.0.0, or correct {host} in /etc/hosts"
         )
         others = (address for server in servers for address in look_up(_host(server)))
         is_fatal = is_first_start and not all(map(is_loopback, others))
@@ -554,7 +554,7 @@ def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Cal
 def _server_id(text: str, default_port: int) -> str:
     host, port = parse_address(text, default_port)
     if is_wildcard(host):
-        raise ValueError(f"{text!r} means all addresses of a machine: name the one that other servers can reach")
+        raise ValueError(f"{text!r} means all addresses of a host: name the one that other servers can reach")
     return format_address(host, port)
 
 

@@ -57,7 +57,7 @@ class KeyValueOptions:
         INTERFACE,
         "127.0.0.1",
         "Address on which kv_port listens. Other servers redirect clients to it, so it can't be a loopback address if "
-        "clients are on other machines. Anybody who can connect can read and change the data, unless you add users "
+        "clients are on other hosts. Anybody who can connect can read and change the data, unless you add users "
         "with `raftctl user`.",
     )
     address: str = key(
@@ -90,7 +90,7 @@ class KeyValueOptions:
         milliseconds(10**9, minimum=0, plausible_ms=10_000),
         "0",
         "A client that sends no request for this long is disconnected. 0 means never. A client whose "
-        "machine has vanished is always disconnected after about a minute.",
+        "host has vanished is always disconnected after about a minute.",
     )
     max_state_bytes: int | None = key(
         attrs.evolve(_STATE_SIZE, parse=_parse_state_size),
@@ -154,7 +154,7 @@ def parse_options(options: Mapping[str, str]) -> KeyValueOptions:
     parsed = KeyValueOptions(*parse_keys(OPTIONS, options).values())
     if is_wildcard(parsed.interface) and not parsed.address:
         raise ConfigError(
-            f"kv_interface={parsed.interface} stands for all addresses of this machine; set kv_address to the one that "
+            f"kv_interface={parsed.interface} stands for all addresses of this host; set kv_address to the one that "
             "clients should use"
         )
     return parsed

@@ -48,7 +48,7 @@ def format_address(host: str, port: int) -> str:
 
 def interface_address(name: str) -> str:
     """
-    Return the host at which other machines reach this one.
+    Return the address at which other hosts reach this one.
 
     This can block for name resolution.
 
@@ -61,12 +61,12 @@ def interface_address(name: str) -> str:
         return _ipv4_address(name) or _ipv6_address(name)
     host = _canonical_host(name, name)
     if is_wildcard(host):
-        raise ValueError(f"{name!r} means all addresses of this machine: choose the one that other servers can reach")
+        raise ValueError(f"{name!r} means all addresses of this host: choose the one that other servers can reach")
     try:
         socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except OSError as error:
         raise UnknownName(
-            f"{name!r} is not a network interface of this machine, and can't be resolved as a host name: {error}"
+            f"{name!r} is not a network interface of this host, and can't be resolved as a host name: {error}"
         ) from None
     return host
 
@@ -98,7 +98,7 @@ def is_ip_address(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Return True for addresses such as 0.0.0.0, which mean all addresses of this machine."""
+    """Return True for addresses such as 0.0.0.0, which mean all addresses of this host."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -106,7 +106,7 @@ def is_wildcard(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Return True if only this machine can connect to `host`."""
+    """Return True if `host` is an address that other hosts can't reach."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -29,7 +29,7 @@ _AUTHORITY = "txraft CA"
 _SCHEME = "txraft://"
 _OPERATOR_SCHEME = "txraft-operator://"
 _CLOCK_SKEW = datetime.timedelta(days=2)
-"""A certificate is valid from this long before it is made, because the clocks of the machines may differ."""
+"""A certificate is valid from this long before it is made, because the clocks of the hosts may differ."""
 
 
 def server_ids_in(certificate: x509.Certificate) -> list[str]:

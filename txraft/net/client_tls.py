@@ -41,7 +41,7 @@ def own_files(directory: str, owner: str = "client") -> tuple[str, str, str]:
     """
     Return the paths of the certificate, its key and the authority in a directory.
 
-    A client on a server's machine may use the directory of the server.
+    A client on a server's host may use the directory of the server.
 
     :param owner: "client" or "server". If there is no certificate, the paths have the names that `raftctl certs` uses.
     """

@@ -64,7 +64,7 @@ Clients may connect in advance, or all at once when a server has started.
 """
 
 _WHY_INVALID = {
-    9: "isn't valid yet: set the clocks of both machines",
+    9: "isn't valid yet: set the clocks of both hosts",
     10: "has expired: renew it with `raftctl certs`",
     26: "is a client's, but a server needs one of its own",
 }

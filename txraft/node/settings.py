@@ -13,7 +13,7 @@ MAX_MADE_UP_TICKS = 2
 """
 How many ticks a server makes up for when one was late.
 
-With none, each tick on a busy machine would be late by some ms, and all of them would delay a new leader. With many, a
+With none, each tick on a busy host would be late by some ms, and all of them would delay a new leader. With many, a
 server whose process hardly runs would end its campaigns before the answers can arrive.
 """
 

@@ -1,4 +1,4 @@
-"""Ports that other machines can reach without encryption."""
+"""Ports that other hosts can reach without encryption."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ class PlainPorts:
         """
         Check one port. `key` is the key in raft.conf that has its address.
 
-        :raises ConfigError: other machines can connect to it without encryption, and this server is new.
+        :raises ConfigError: other hosts can connect to it without encryption, and this server is new.
         """
         if self._is_decided or is_loopback(host):
             return
         if not self._has_data:
-            raise ConfigError(f"{key}: other machines can connect to {format_address(host, port)} {_ADVICE}")
+            raise ConfigError(f"{key}: other hosts can connect to {format_address(host, port)} {_ADVICE}")
         self._open[format_address(host, port)] = None
 
     def warnings(self) -> list[str]:
         """Return a sentence if `check` has let such ports pass."""
-        return [f"Other machines can connect to {', '.join(self._open)} {_ADVICE}."] if self._open else []
+        return [f"Other hosts can connect to {', '.join(self._open)} {_ADVICE}."] if self._open else []

@@ -46,7 +46,7 @@ class LogStore:
     :param segment_bytes: length of a segment. A longer record gets a longer segment.
     :param snapshots: not yet open. This class opens and closes it.
     :param machine: the id of this server's state machine, see `txraft.core.machine_id`. Empty: take any data.
-    :param fsync: False leaves out all syncs. A crash of the machine may then lose or damage anything.
+    :param fsync: False leaves out all syncs. A crash of the host may then lose or damage anything.
     :param new_incarnation: returns a random number below 2**64 that identifies a new data directory.
     :param monotonic: returns seconds, for `status`.
     :ivar full: see `ILogStore`. Set on the writer, and read on the reactor's thread.

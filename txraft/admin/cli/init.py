@@ -33,7 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = "Example: raftctl init 10.0.0.1 10.0.0.2 10.0.0.3"
     parser.add_argument(
-        "servers", metavar="SERVER", nargs="*", type=_addresses, help="address of a machine, as host or host:rpc_port"
+        "servers", metavar="SERVER", nargs="*", type=_addresses, help="address of a server, as host or host:rpc_port"
     )
     parser.add_argument("--dir", default=".", help="where to write (default: the current directory)")
     for option, key, metavar, what in (
@@ -93,7 +93,7 @@ def _write_one(options: argparse.Namespace) -> list[str]:
     certs.make_directory(str(path.parent))
     certs.write_file(
         str(path),
-        f"{_HEADER}\n# A cluster of one server, which only this machine can reach.\nservers=127.0.0.1\n"
+        f"{_HEADER}\n# A cluster of one server, which only this host can reach.\nservers=127.0.0.1\n"
         f"{_common_lines(options)}",
         0o666,
     )
@@ -120,7 +120,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
         host = server[0]
-        # Several servers on one machine need ports and data directories of their own.
+        # Several servers on one host need ports and data directories of their own.
         place = len(list(home.glob(f"{host}/{DEFAULT_FILE}")) + list(home.glob(f"{host}_*/{DEFAULT_FILE}")))
         text = _server_text(options, server, place, () if known else servers)
         certs.write_file(str(directories[server] / DEFAULT_FILE), text, 0o666)
@@ -128,7 +128,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     ids = " ".join(new_ids)
     return [
         *(f"Wrote {directories[server]}/, with {DEFAULT_FILE} and tls/." for server in new),
-        "Copy each directory to its machine, and run `twistd -n raftcore` in it.",
+        "Copy each directory to its host, and run `twistd -n raftcore` in it.",
         f"There already is a cluster here, so they wait for `raftctl add {ids}`. To correct the first members of "
         "a cluster that has never started, begin anew in an empty directory."
         if known
@@ -163,7 +163,7 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
     """
     Return the raft.conf of a server.
 
-    :param place: how many other servers its machine has.
+    :param place: how many other servers its host has.
     :param members: the first members of a new cluster. Empty for a server that will be added.
     """
     host, port = server
@@ -172,12 +172,12 @@ def _server_text(options: argparse.Namespace, server: Address, place: int, membe
     )
     lines = [_HEADER]
     if members:
-        lines += ["# The first members. The line is the same on all machines, and may stay as it is for ever."]
+        lines += ["# The first members. The line is the same on all hosts, and may stay as it is for ever."]
         lines += [f"servers={','.join(format_address(*member) for member in members)}", ""]
     lines += ["# This server, as the others reach it.", f"interface={host}", f"rpc_port={port}"]
     bind_ip = host if is_ip_address(host) else "0.0.0.0"
     if bind_ip != host:
-        lines += ["# Listen on all addresses, because a machine's own name often means 127.0.1.1."]
+        lines += ["# Listen on all addresses, because a host's own name often means 127.0.1.1."]
         lines += [f"rpc_bind_ip={bind_ip}"]
     lines += ["", "# Where operators connect.", f"http_bind_ip={bind_ip}", f"http_server_port={admin_port - place}", ""]
     if options.state_machine == "kv":

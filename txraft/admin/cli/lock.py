@@ -276,7 +276,7 @@ class _LockedRun:
         options, patience_s = self._options, self._options.timeout
         # Claim the period first, so that the wait for a long run doesn't shift its beginning.
         if options.once_per is not None and not await self._take_turn():
-            self._tell_person(f"{self._name!r} has already had its turn in this period")
+            self._tell_person(f"{self._name!r} has already run in this period")
             return 0
         # The first answer should come at once, since it names the other members.
         give_up_at, told, longest_s = now() + options.wait, None, 0.001

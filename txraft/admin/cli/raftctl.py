@@ -17,7 +17,7 @@ from txraft.admin.cli.output import OutputFailed, run_script
 from txraft.errors import TxraftError
 
 COMMANDS = {
-    "health": ("txraft.admin.cli.status", "say whether the cluster is well, and what to do"),
+    "health": ("txraft.admin.cli.status", "say if the cluster is healthy, and what to do"),
     "status": ("txraft.admin.cli.status", "show a server's role, term, log and snapshots"),
     "members": ("txraft.admin.cli.status", "list the leader and the other members"),
     "why": ("txraft.admin.cli.status", "list what blocks a server at this moment"),
@@ -41,7 +41,7 @@ COMMANDS = {
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
     "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database"),
     "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file"),
-    "lock": ("txraft.admin.cli.lock", "run a command on one machine at a time"),
+    "lock": ("txraft.admin.cli.lock", "run a command on one host at a time"),
     "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
     "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),

@@ -186,7 +186,7 @@ ROUTES = (
     Route(
         "/v1/transfer",
         "transfer",
-        "Hand the leadership over to another voter. The response comes when that voter leads.",
+        "Transfer the leadership to another voter. The response comes when that voter leads.",
         answers.Changed,
         lambda ops, body: ops.transfer(body["server"]),
         schema.Transfer,
@@ -421,8 +421,8 @@ ROUTES = (
     Route(
         "/v1/locks/acquire",
         "acquire_lock",
-        "Take a lock. With wait_ms, join its line: if the lock is taken, the response comes after this time or at the "
-        "caller's turn, without a token. Then ask again." + _ANYWHERE,
+        "Take a lock. With wait_ms, join its queue of waiters: if the lock is taken, the response has no token, and "
+        "comes after this time or when the lock passes to the caller. Then ask again." + _ANYWHERE,
         answers.Acquired,
         lambda ops, body: ops.coordination.lock("acquire", **body),
         schema.Acquire,
@@ -438,7 +438,7 @@ ROUTES = (
     Route(
         "/v1/locks/release",
         "release_lock",
-        "Give up a lock, or a place in its line." + _ANYWHERE,
+        "Give up a lock, or a place in its queue of waiters." + _ANYWHERE,
         answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("release", **body),
         schema.Release,
@@ -446,7 +446,7 @@ ROUTES = (
     Route(
         "/v1/locks/once",
         "take_turn",
-        "Take the turn of this period, unless another claim has had it." + _ANYWHERE,
+        "Claim this period's run of a task, unless another caller has claimed it." + _ANYWHERE,
         answers.Turn,
         lambda ops, body: ops.coordination.lock("once", **body),
         schema.Once,
@@ -454,7 +454,7 @@ ROUTES = (
     Route(
         "/v1/locks/finish",
         "finish_turn",
-        "Record how the run of a turn has ended." + _ANYWHERE,
+        "Record the end of a run that was claimed with /v1/locks/once." + _ANYWHERE,
         answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("finish", **body),
         schema.Finish,

@@ -190,7 +190,7 @@ class Release(LockRequest, kw_only=True):
 class Acquire(Release, kw_only=True):
     lease_ms: Milliseconds
     owner: Annotated[str, about("a name for people")] = ""
-    wait_ms: Annotated[int, Meta(ge=0, le=5000), about("0: don't join the line")] = 0
+    wait_ms: Annotated[int, Meta(ge=0, le=5000), about("0: don't wait for the lock")] = 0
 
 
 class Renew(LockRequest, kw_only=True):
@@ -201,9 +201,9 @@ class Renew(LockRequest, kw_only=True):
 class Once(Release, kw_only=True):
     period_ms: Milliseconds
     owner: Annotated[str, about("a name for people")] = ""
-    after_failure: Annotated[bool, about("ask for the turn only if the last run has failed")] = False
+    after_failure: Annotated[bool, about("claim the run only if the last run has failed")] = False
 
 
 class Finish(Release, kw_only=True):
     status: Annotated[int, Meta(ge=-(2**31), le=2**31 - 1), about("the exit status; 0 means success")]
-    give_back: Annotated[bool, about("the next caller of this period gets the turn")] = False
+    give_back: Annotated[bool, about("the next caller of this period may run the task")] = False

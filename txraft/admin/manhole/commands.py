@@ -284,7 +284,7 @@ class Commands:
     def _snapshot(self) -> Deferred[Lines]:
         return self.operations.snapshot().addCallback(tables.snapshot)
 
-    @_command('transfer("host:port")', "hand the leadership over to another voter", _LEADER_ONLY, _TAKES_TIME)
+    @_command('transfer("host:port")', "transfer the leadership to another voter", _LEADER_ONLY, _TAKES_TIME)
     def _transfer(self, server: str) -> Deferred[Lines]:
         return self.operations.transfer(server).addCallback(_show_members)
 

@@ -63,7 +63,7 @@ def check_machine_memory(state: Any, max_bytes: int) -> None:
     """
     Check that an allocation of Lua has failed because of `max_bytes`, and so has failed on all servers.
 
-    :raises MemoryError: this machine lacks memory. Other servers may have executed the script.
+    :raises MemoryError: this host lacks memory. Other servers may have executed the script.
     """
     bytearray(max(max_bytes - state.get_memory_used(total=True), 0))
 

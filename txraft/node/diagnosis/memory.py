@@ -65,7 +65,7 @@ def _limits(root: Path) -> Iterator[tuple[int, int, str]]:
         return
     yield usage[_SIZE], resource.getrlimit(resource.RLIMIT_AS)[0], "`ulimit -v`"
     yield usage[_DATA], resource.getrlimit(resource.RLIMIT_DATA)[0], "`ulimit -d`"
-    yield usage[_RESIDENT], os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(), "the machine"
+    yield usage[_RESIDENT], os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(), "the host"
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):

@@ -1,7 +1,7 @@
 """
 The times of cron expressions, by the library cronsim.
 
-They depend on the library's version and on this machine's time zone files. So nothing here may run in `apply`.
+They depend on the library's version and on this host's time zone files. So nothing here may run in `apply`.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ class ProcessClock:
         self.timers = 0
         """Number of timers that have run."""
         self.late_s = 0.0
-        """How late timers fire, as on a busy machine. A process that is awake is never late."""
+        """How late timers fire, as on a busy host. A process that is awake is never late."""
         self._busy_until = 0.0
         self._held: list[Callable[[], object]] = []
 
