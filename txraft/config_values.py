@@ -105,7 +105,7 @@ class Key:
             raise kind(f"{name}={shown} {error}") from None
 
     def doubt(self, name: str, text: str) -> str:
-        """Return a sentence if a valid `text` probably isn't what the user meant, else an empty string."""
+        """Return a warning if a valid `text` probably isn't what the user meant, else an empty string."""
         if self.kind.doubt is not None and (doubt := self.kind.doubt(value := self.parse(name, text))):
             return f"{name}={value} {doubt}"
         if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():

@@ -3,7 +3,7 @@ The exceptions of txraft.
 
 These are the main kinds:
 
-- `Refusal`: a request wasn't carried out, or its outcome is unknown. Each subclass says whether you can repeat it.
+- `Refusal`: a request wasn't executed, or its outcome is unknown. Each subclass says whether you can repeat it.
 - `ConfigError`: the configuration is wrong. It is raised before a server starts.
 - `ProtocolError`: a peer broke the protocol. txraft closes that connection and continues.
 - `FatalError`: this server's disk or state machine failed. The server stops, and acknowledges nothing more.
@@ -55,13 +55,13 @@ class ProtocolError(TxraftError):
 
 
 class Refusal(TxraftError):
-    """A request wasn't carried out, or its outcome is unknown. Each subclass says whether you can repeat it."""
+    """A request wasn't executed, or its outcome is unknown. Each subclass says whether you can repeat it."""
 
 
 class NotLeader(Refusal):
     """
-    This server isn't the leader, and got no help from the leader in time, or the caller didn't want that. Nothing was
-    done: repeat the request at the leader.
+    This server isn't the leader. It couldn't forward the request in time, or the caller had turned forwarding off.
+    Nothing was done: repeat the request at the leader.
 
     :ivar leader_id: the leader's server id, or None if no leader is known.
     :ivar client_address: where the leader serves clients, as host:port; empty if unknown.
@@ -119,7 +119,7 @@ class OutcomeUnknown(Refusal):
 
 class SessionExpired(Refusal):
     """
-    The session doesn't exist. It was never opened, or was removed to make room for newer ones.
+    The session doesn't exist. It was never opened, or was removed to make space for newer ones.
 
     Nothing was done. Open a new session. If an earlier command of the old session has no answer yet, its outcome stays
     unknown.
@@ -152,8 +152,8 @@ class AnswerNotKept(Refusal):
     """
     The answer to a command in a session is lost for good. Repeating the command doesn't help.
 
-    The message says why. Either the answer couldn't be stored, and then the command was carried out. Or the client had
-    said that it needs no answer, and then the command may or may not have been carried out.
+    The message says why. Either the answer couldn't be stored, and then the command was executed. Or the client had
+    said that it needs no answer, and then the command may or may not have been executed.
     """
 
 
@@ -173,9 +173,9 @@ class Overloaded(Refusal):
 
 class DiskFull(Overloaded):
     """
-    This server's disk has no room for more commands. Nothing was done: repeat the request later.
+    This server's disk has no space for more commands. Nothing was done: repeat the request later.
 
-    The server goes on by itself when there is room again. Until then, it asks another server to lead.
+    The server goes on by itself when there is space again. Until then, it asks another server to lead.
     """
 
     def __init__(self, why: str) -> None:
@@ -289,7 +289,7 @@ class InvalidStatement(DatabaseError):
 
 
 class LockLost(TxraftError):
-    """A lock of `txraft.parts.Locks` has ended, or may have ended, while its holder still relied on it."""
+    """A lock of `txraft.parts.Locks` has expired, or may have expired, while its holder still relied on it."""
 
 
 class LockTimeout(TxraftError, TimeoutError):
@@ -387,7 +387,7 @@ class HistoryDiffers(FatalError):
 
 
 class WrongVersion(FatalError):
-    """This server's version of the state machine can't carry on the cluster's data. The message says what differs."""
+    """This server's version of the state machine can't take over the cluster's data. The message says what differs."""
 
 
 class MachineError(FatalError):

@@ -45,7 +45,7 @@ class IStateMachine(Interface):
 
     def apply(first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
         """
-        Carry out committed commands in order, and return one result for each.
+        Apply committed commands in order, and return one result for each.
 
         On the server where a command was proposed, the Deferred of `propose` fires with its result.
 
@@ -83,7 +83,7 @@ class ITimedStateMachine(Interface):
 
     Elapsed time is in ms. It is the same on every server at the same entry, and doesn't follow anybody's time of day.
     It never runs ahead of real time. It stands still while all servers are down, and lags by some ms after a change of
-    the leader. So a lease never ends early, and may end a little late.
+    the leader. So a lease never expires early, and may expire a little late.
 
     The last time that the machine was told is a part of its state. Put it into the snapshot if `apply` uses it.
     """
@@ -100,7 +100,7 @@ class ITimedStateMachine(Interface):
 
         This is called before each entry whose elapsed time is later than before. The commands of that entry come next,
         in `apply`. So a command that renews a lease counts if it is in the log before the first entry with a time at
-        which the lease has ended.
+        which the lease has expired.
 
         :param index: the index of that entry.
         :param time_ms: its time of day, as for `apply`.
@@ -252,9 +252,9 @@ class IStateMachinePlugin(IPlugin):
         The service may have an attribute `listens_on`: the IP address and the port for clients. Then an error names the
         keys in raft.conf if another port of this server is the same.
 
-        With `tls_dir`, all TCP ports that the service opens when it starts are encrypted. Without it, a port that other
-        machines can reach ends the start, unless raft.conf has accept_no_tls=yes. Ports that the service opens later
-        are its own business.
+        With `tls_dir`, all TCP ports that the service opens when it starts are encrypted. Without it, the server
+        refuses to start with a port that other hosts can reach, unless raft.conf has accept_no_tls=yes. Ports that the
+        service opens later are its own business.
         """
 
 
@@ -287,7 +287,7 @@ class IVersionedMachine(Interface):
     """
 
     version_in_force = Attribute("The number of the version that all replicas follow. 0: there is none yet.")
-    upgrade = Attribute("The command for `apply` that puts this machine's version in force. None: it is in force.")
+    upgrade = Attribute("The command for `apply` that activates this machine's version. None: it is active.")
 
 
 class ILeveledMachine(IVersionedMachine):
@@ -298,13 +298,13 @@ class ILeveledMachine(IVersionedMachine):
         Return the command for `apply` that is due, or None. The leader asks this instead of `upgrade`, at each flush.
 
         :param level: the `txraft.core.levels.Level` that all members have.
-        :param with_version: whether the command may also put this machine's version in force.
+        :param with_version: whether the command may also activate this machine's version.
         """
 
 
 class IMachineWithParts(IVersionedMachine):
     """
-    A versioned machine whose parts have versions of their own. Its `upgrade` puts all of them in force.
+    A versioned machine whose parts have versions of their own. Its `upgrade` activates all of them.
 
     Its plugin's `version` lists them after its own, sorted by name: `2,locks=1,mails=3`. Without parts, it is a number.
     A name that no attribute can have, `txraft-parts`, stands for the revision of txraft's own parts.

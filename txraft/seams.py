@@ -34,8 +34,8 @@ class Identity:
     :ivar knows_users: of another server: whether it can read log entries that change the cluster's users.
     :ivar level: of another server: which entries, fields and formats it understands.
     :ivar version: of another server: its release of txraft, such as "0.3.0"; empty if it is unknown.
-    :ivar wish: of a server without a cluster: a digest of its `servers`; empty if that list doesn't name it. None if
-        the transport doesn't pass it on. Then all servers are taken to have the same list.
+    :ivar wish: of a server without a cluster: a digest of its bootstrap list, `servers`; empty if that list doesn't
+        name it. None if the transport doesn't pass it on. Then all servers are taken to have the same list.
     """
 
     cluster_id: str
@@ -180,7 +180,7 @@ class ILogStore(Interface):
         """
         Block for a moment if the pending write is about to end, and fire its Deferred. This may also do nothing.
 
-        On a quick disk, that costs less than another turn of the reactor. Call it only if nothing else is to be done.
+        On a quick disk, that costs less than another reactor turn. Call it only if nothing else is to be done.
         """
 
     def find_room() -> None:
@@ -188,14 +188,18 @@ class ILogStore(Interface):
 
     def bar(reason: str) -> Deferred[None]:
         """
-        Make every later `open` fail with this reason, until an operator has decided about the data. Empty: end that.
+        Make every later `open` fail with this reason, until an operator has decided about the data.
+
+        An empty reason lets `open` succeed again.
 
         Fires when that is durable. Fails with `StorageError`.
         """
 
     def note_served(index: int) -> Deferred[None]:
         """
-        Store at a stop that no client has seen the effect of a later entry here. Only the next `open` may return it.
+        Record, when the server stops, that its clients have seen the effect of no entry after `index`.
+
+        Only the next `open` may return this index, as `Recovered.served_index`.
 
         Fires when that is durable. Fails with `StorageError`.
         """

@@ -37,7 +37,7 @@ class DeferredClient(Generic[M]):
         client = DeferredClient(reactor, Bank, "10.0.0.1:29921,10.0.0.2:29921")
         balance = await client.call(Bank.deposit, "ann", 20)
 
-    Any number of calls may be under way at the same time. They may be carried out in any order.
+    Any number of calls may be under way at the same time. They may be executed in any order.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
@@ -69,9 +69,9 @@ class DeferredClient(Generic[M]):
     @typed_like(TwistedClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
-        Carry out a command, or answer a query. Fires with the method's result, or fails with its exception.
+        Execute a command, or answer a query. Fires with the method's result, or fails with its exception.
 
-        If you cancel the Deferred of a command, the command may still be carried out.
+        If you cancel the Deferred of a command, the command may still be executed.
 
         :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         :raises TypeError: the arguments are wrong.

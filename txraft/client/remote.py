@@ -121,7 +121,7 @@ class Remote:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the client is closed, so that calls will never work again. A twin outlives its client."""
+        """Whether the client is closed, so that calls will never work again. A result of `twin` outlives its client."""
         return self._caller.is_closed
 
     @property
@@ -197,13 +197,13 @@ class Remote:
         Return a blocking remote for another thread. It works while the program blocks its own thread or event loop.
 
         It has connections of its own, and knows the other servers. So it also works while an embedded server is
-        blocked. Any thread may call this. It is cheap, because a client's twins reuse their connections.
+        blocked. Any thread may call this. It is cheap, because such remotes of one client reuse their connections.
         """
         return Remote(self._caller.twin())
 
     def close(self) -> None:
         """
-        End a twin without waiting. Any thread may call this, and so may a signal handler.
+        Close a remote that `twin` has returned, without waiting. Any thread may call this, and so may a signal handler.
 
         Its pending and later calls, waits and sleeps raise `Unavailable`. A command that was sent raises
         `OutcomeUnknown`.

@@ -25,7 +25,7 @@ class SnapshotMeta:
     """
     What a snapshot stands for: the log up to `last_index`. Paper §7, Figure 12.
 
-    `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was in force there. It
+    `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was active there. It
     comes from `Membership.encode` and the entry at `membership_index`. `machine` is the id of the state machine, or
     empty if an earlier version took the snapshot; see `txraft.core.machine_id`. `chain` has the log's checksums, or
     is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.

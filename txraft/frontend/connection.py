@@ -178,7 +178,7 @@ class Connection(Protocol, TimeoutMixin):
                 self.unread_bytes += len(data)
 
     def regulate(self) -> None:
-        """Stop or resume reading from the client, depending on the limits."""
+        """Apply back-pressure: stop or resume reading from the client, depending on the limits."""
         if not self.is_connected:
             return
         limits = self.limits
@@ -341,7 +341,7 @@ class ConnectionFactory(Factory):
             connection.note_users()
 
     def drop_vanished(self) -> None:
-        """Close the connections of clients whose machine has vanished. The port calls this every few seconds."""
+        """Close the connections of clients whose host has vanished. The port calls this every few seconds."""
         for connection in list(self.connections):
             if has_vanished(connection.transport, VANISHED_S):
                 connection.transport.abortConnection()

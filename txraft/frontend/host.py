@@ -33,7 +33,7 @@ class Host(MultiService):
 
     `propose`, `propose_many`, `read`, `read_many`, `open_session`, `propose_in_session`, `propose_in_sessions` and
     `query` are those of `RaftNode`, so they cost no further call. So are `submit`, `submit_read` and
-    `submit_in_session`, which save a lone request its Deferred. None of them asks which user a client is.
+    `submit_in_session`, which save a single request its Deferred. None of them asks which user a client is.
 
     :param client_port: IP address and port for `listen` without arguments, and the host that clients should use.
     :ivar reactor: the server's reactor. Under asyncio, it isn't the installed one.
@@ -79,8 +79,8 @@ class Host(MultiService):
         """
         Declare a port for clients, and return its factory. It opens when the server starts.
 
-        With `tls_dir`, the port is encrypted. Without it, a port that other machines can reach ends the start, unless
-        raft.conf has accept_no_tls=yes.
+        With `tls_dir`, the port is encrypted. Without it, the server refuses to start with a port that other hosts can
+        reach, unless raft.conf has accept_no_tls=yes.
 
         :param protocol: a subclass of `Connection`.
         :param port: by default `client_port` of raft.conf, on the IP address of `rpc_port` instead of `interface`.

@@ -52,7 +52,7 @@ class Plugin:
         return parse_keys(self.keys or {}, options)
 
     def doubts(self) -> list[str]:
-        """Return a sentence for each likely mistake in the machine. `--check-config` and the log show them."""
+        """Return a warning for each likely mistake in the machine. `--check-config` and the log show them."""
         return []
 
     def service(self, node: Any, machine: IStateMachine, options: dict[str, str]) -> object:

@@ -29,8 +29,8 @@ class ChangePlan:
     """
     The result of a dry run.
 
-    :ivar before: the constitution now.
-    :ivar after: the constitution after the change. Equal to `before` if nothing would change, or if it is refused.
+    :ivar before: the voters, the learners and the quorum now.
+    :ivar after: the same after the change. Equal to `before` if nothing would change, or if it is refused.
     :ivar unproven: addresses by server id, of servers that aren't members yet or would get a new address. Nobody has
         reached these servers there yet.
     :ivar refusal: why the change would be refused now; empty if it wouldn't.

@@ -103,7 +103,7 @@ class RaftNode(Service):
     Call all methods on the reactor's thread. Every Deferred that a method returns fires exactly once.
 
     :ivar raft: the core; None before the start.
-    :ivar query: asks the state machine, which may be outdated. `read` makes sure that it isn't.
+    :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
     :ivar checks: functions that tell what else is wrong with this server. Append yours.
     :ivar on_report: called with the sender and the payload of each `Report` of another server.
@@ -405,7 +405,7 @@ class RaftNode(Service):
 
     def transfer_leadership(self, server_id: str) -> Deferred[Membership]:
         """
-        Hand the leadership over to another voter. Fires when that server leads. Proposals wait until then.
+        Transfer the leadership to another voter. Fires when that server leads. Proposals wait until then.
 
         For ten minutes, no server takes the leadership from that one for its `leader_priority`.
 

@@ -85,9 +85,9 @@ class Machine:
 
     version: int = 1
     """
-    Raise it when you change the class.
+    Lets you change the class in a rolling upgrade. Raise it when you do.
 
-    In a method, `self.version` is the version in force. It is lower than that of the class until all servers have the
+    In a method, `self.version` is the active version. It is lower than that of the class until all servers have the
     class. So what a command does after `if self.version >= 2:` begins at the same moment on all servers. In a test, you
     can set it.
     """
@@ -158,7 +158,7 @@ class Machine:
 
     def wake_at(self) -> Due | tuple[Due, ...]:
         """
-        Override this to say when there is something to do: return the value of `self.elapsed`, or None for never.
+        Override this to set a timer: return the value of `self.elapsed` at which it is due, or None for no timer.
 
         For a time of day, return a value of `self.now`, which has a time zone. For the earliest of several times,
         return a tuple.
@@ -169,7 +169,7 @@ class Machine:
 
     def wake(self) -> None:
         """
-        Override this to do everything that is due at `self.elapsed` and `self.now`, such as to end leases.
+        Override this to do everything that is due at `self.elapsed` and `self.now`, such as to expire leases.
 
         Every server does so at the same place between the commands. Afterwards, `wake_at` must return a later time.
         """
@@ -184,10 +184,12 @@ class Machine:
 
 def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Machine, P], R]:
     """
-    Make a method of a `Machine` a command, which every server carries out in the same order.
+    Make a method of a `Machine` a command, which every server executes in the same order.
 
-    The caller gets its result. If it raises an exception, the caller gets that, the changes made before stay, and the
-    server goes on. In a machine with a `txraft.parts.Database`, those changes are undone.
+    The caller gets its result. If it raises an exception, the caller gets that, and the server goes on.
+
+    There is no rollback: what the command had changed before the exception stays changed. So validate first. Only a
+    machine with a `txraft.parts.Database` undoes those changes.
     """
     return cast(Callable[Concatenate[Machine, P], R], _mark(method, "command"))
 
@@ -214,11 +216,11 @@ def helper(method: F) -> F:
 
 def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
     """
-    Let the leader call a method outside of any command, and append the command `target` with what it returns.
+    Compute a value on the leader alone, and give it to all servers as the arguments of the command `target`.
 
-    So the method may use what differs between servers, such as time zone files. It returns the command's arguments as a
-    tuple, or None if there is nothing to do. It must not change the state, and it must be quick: the leader calls it
-    soon after each entry, and at least once a second.
+    The method runs outside of any command, so it may use what differs between servers, such as time zone files. It
+    returns the command's arguments as a tuple, or None if there is nothing to do. It must not change the state, and it
+    must be quick: the leader calls it soon after each entry, and at least once a second.
 
     The command may come late or twice, so it must check that it still applies. Clients can't call it.
 
@@ -236,10 +238,11 @@ def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
 
 def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
     """
-    Let clients call `check` with the arguments of a command or query before they send it. It may raise an exception.
+    Refuse wrong arguments early: clients call `check` with them before they send the command or query.
 
-    It isn't part of the command: a server calls it only for `raftctl call` and HTTP, where it stands in for the client.
-    So it may use what differs between servers, and the method can't rely on it.
+    `check` refuses by raising an exception. It isn't part of the command: a server calls it only for `raftctl call` and
+    HTTP, where it stands in for the client. So it may use what differs between servers, and the method can't rely on
+    it.
     """
 
     def mark(method: F) -> F:

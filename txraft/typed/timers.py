@@ -66,9 +66,9 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
     """
     In a test, add to `now` and `elapsed` of a machine, and do what the servers would do then, also for its parts.
 
-    That is to call `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
+    This calls `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
 
-    :raises RuntimeError: there is no end to that.
+    :raises RuntimeError: the timers or those methods never stop asking for more.
     """
     machine.now += duration
     machine.elapsed += duration

@@ -62,9 +62,9 @@ class Hold:
     @property
     def is_held(self) -> bool:
         """
-        Whether you can still rely on the lock. This asks no server, but this machine's clock.
+        Whether you can still rely on the lock. This reads only this host's clock, and asks no server.
 
-        It turns False before the lease ends at the servers, also if the process was paused. Then it stays False.
+        It turns False before the lease expires at the servers, also if the process was paused. Then it stays False.
         """
         if self._lease.asked == -inf or self._is_over:
             return False

@@ -73,7 +73,7 @@ class Run:
 
     :ivar owner: the name that the caller gave itself.
     :ivar ended: None while it runs, and for ever if the caller has died.
-    :ivar status: its exit status. None like `ended`.
+    :ivar status: its exit status. None while `ended` is None.
     :ivar succeeded: the end of the last run with the status 0, which may be an earlier one. None: none is known.
     """
 
@@ -178,15 +178,16 @@ class Locks(Machine):
         self, name: str, claim: str, lease: timedelta = LEASE, owner: str = "", count: int = 1, wait: bool = True
     ) -> int | None:
         """
-        Take a lock and return its token, or join the line and return None. `hold` does this for you.
+        Take a lock and return its token, or join its queue of waiters and return None. `hold` does this for you.
 
-        A place in the line lasts for `lease`, and for 10 seconds at most. Call this again to keep the place. Also call
-        it when `token` shows your turn, because until then you have the lock only for the rest of that time.
+        A place in the queue lasts for `lease`, and for 10 seconds at most. Call this again to keep the place. When
+        `token` shows that the lock has passed to you, call this once more to get the full lease. Until then, the lock
+        expires when your place would have.
 
         :param claim: a random text that identifies the caller. The same claim keeps its place or its token.
-        :param owner: a name for people. Two claims exclude each other even if it is the same.
+        :param owner: a name for people. Two claims exclude each other even if they have the same owner.
         :param count: how many may hold the lock at once.
-        :param wait: False: don't join the line.
+        :param wait: False: don't join the queue.
         :raises ValueError: the lock is in use with another count.
         """
         _require_valid(name, lease, owner, count)
@@ -220,7 +221,7 @@ class Locks(Machine):
 
     @command
     def release(self, name: str, claim: str) -> bool:
-        """Give up a lock, or a place in its line. Return whether the claim held the lock."""
+        """Give up a lock, or a place in its queue of waiters. Return whether the claim held the lock."""
         lock = self._locks.get(name)
         if lock is None:
             return False

@@ -123,7 +123,9 @@ def _require_known(name: str, *, cron: str | None = None, zone: str = "UTC", **_
 
 class Schedule(Machine):
     """
-    Schedules by name. Each puts one job for each of its slots. Programs use `add`, and workers use `work`.
+    Runs jobs at fixed times, like cron. Programs use `add`, and workers use `work`.
+
+    Each schedule has a name. A time at which it is due is a slot, and it queues one job for each slot.
 
     :ivar jobs: the queues of these jobs. Each holds 10,000 at most, and further slots get no job.
     """

@@ -47,7 +47,8 @@ class Cluster:
     run.
 
     :ivar servers: the servers, by server id.
-    :ivar founders: ids of the servers that form the cluster. The others are passive until they are added.
+    :ivar founders: ids of the initial members, which bootstrap the cluster. The others are passive until they are
+        added.
     :ivar network: use this to cut links, and to drop or delay messages.
     :ivar on_start: called with each server that has started with its own disk, before it receives a message.
     :ivar on_crash: called with each such server just before it crashes.
@@ -205,7 +206,7 @@ class Cluster:
         return edited if edited is not None else self.founders if self.is_founder(server_id) else ()
 
     def is_founder(self, server_id: str) -> bool:
-        """Return whether this server forms the cluster with the other founders if its disk is empty."""
+        """Return whether this server is an initial member: with an empty disk, it bootstraps with the others."""
         return server_id in self.founders and not self.servers[server_id].is_renewed
 
     def _store(self, server: Server, disk: FakeDisk, writer: FakeWriter, snapshot_writer: FakeWriter) -> LogStore:

@@ -182,7 +182,7 @@ class FakeDisk:
         """
         Fill the disk: new files and longer files fail, also after a crash. `fill(False)` frees space again.
 
-        Files that are removed or replaced make room for others of their size.
+        Files that are removed or replaced free the space for others of their size.
 
         :param but_for: how many bytes are still free.
         """
