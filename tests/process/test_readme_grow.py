@@ -120,7 +120,8 @@ def test_a_cluster_grows_and_shrinks(machines: Machines) -> None:
     assert machines.do("raftctl why")
     assert re.search(r"(?m)^server +10\.0\.0\.1:29922$", machines.do("raftctl status --server"))
     assert "state-of-today has everything up to entry" in machines.do("raftctl backup state-of-today")
-    assert "10.0.0.5:29922 is a new cluster of one server" in machines.do("raftctl restore")
+    restored = machines.do("raftctl restore state-of-today --data-dir")
+    assert "10.0.0.5:29922 is a new cluster of one server" in restored
     assert (machines.directory(1) / "new-data" / "raft.state").exists()
     assert "OK apple" in [machines.kv(number, "get fruit") for number in (1, 4)]
 
