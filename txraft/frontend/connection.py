@@ -67,7 +67,7 @@ class Connection(Protocol, TimeoutMixin):
     :ivar is_connected: False as soon as either side has closed the connection.
     :ivar is_behind: the transport has as many replies as it wants to keep for the client.
     :ivar is_reading: False while `regulate` has stopped reading from the client.
-    :ivar unread_bytes: of the replies that came while the client was behind.
+    :ivar unread_bytes: the size of the replies that came while the client was behind.
     :cvar how_to_log_in: the refusal for a client that must log in.
     :cvar may_pause: False: a client that reads nothing for a minute is disconnected, however little is unread.
     :cvar delays_stop: whether a server that stops waits until this connection has closed, for up to `stop_timeout`.

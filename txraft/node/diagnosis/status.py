@@ -75,7 +75,7 @@ class MachineStatus:
     """
     The state machine, and what is active in the cluster as far as this server has applied the log.
 
-    :ivar name: of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
+    :ivar name: the name of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
     :ivar version: the active version, followed by those of the parts: "2", or "2,mails=1". Empty if there is none yet,
         and for a plugin that is no `IVersionedMachine`.
     :ivar fingerprint: that of the active code; empty if there is none.
@@ -111,7 +111,7 @@ class NodeStatus:
     One moment of one server. Before the start, all indexes are 0 and there are no members.
 
     :ivar role: follower, pre-candidate, candidate, leader, passive, removed, stopped or failed.
-    :ivar first_index: of the log in memory. Earlier entries are in a snapshot.
+    :ivar first_index: the first index of the log in memory. Earlier entries are in a snapshot.
     :ivar log_entries: how many entries the log in memory has.
     :ivar sessions: how many client sessions are open.
     :ivar catching_up: new servers that this leader brings up to date; empty at other servers.

@@ -42,7 +42,7 @@ class Session:
     `RaftNode.open_session`.
 
     :ivar id: the session's id on every server.
-    :ivar last_sequence: of the newest command; 0 before the first one.
+    :ivar last_sequence: the number of the newest command; 0 before the first one.
     """
 
     def __init__(self, propose: ProposeInSession, session_id: str) -> None:
@@ -64,7 +64,8 @@ class Session:
         After `OutcomeUnknown`, a timeout or a cancellation, either propose the command again with its `sequence`, or
         call `give_up`. Until then, servers keep the answers of all later commands.
 
-        :param sequence: of an earlier attempt; read it from `last_sequence` right after that. None: a new command.
+        :param sequence: to repeat a command, its number. Read that from `last_sequence` right after the first attempt.
+            None: a new command.
         :raises ValueError: the command with this sequence already has an answer, or is another command.
         """
         if sequence is not None:

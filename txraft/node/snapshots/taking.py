@@ -50,7 +50,7 @@ class TakingStatus:
     How this server takes snapshots. The facts are about the last one that was taken since the start.
 
     :ivar way: how the current one is being taken, such as "fork"; empty if none is.
-    :ivar index: of its last entry; 0 if none was taken.
+    :ivar index: the index of its last entry; 0 if none was taken.
     :ivar seconds: how long it took; None if none was taken.
     :ivar stall_s: the longest time in which the server did nothing else for it; None if none was taken.
     :ivar taken: how many were taken.

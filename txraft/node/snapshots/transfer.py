@@ -39,7 +39,7 @@ class TransferStatus:
     A snapshot on its way from or to another server.
 
     :ivar direction: "from" or "to".
-    :ivar index: of the snapshot's last entry.
+    :ivar index: the index of the snapshot's last entry.
     :ivar bytes: how many of `size` bytes have arrived.
     :ivar bytes_per_s: the mean since the transfer began here.
     :ivar remaining_s: an estimate from `bytes_per_s`; None while nothing has arrived.
@@ -55,7 +55,7 @@ class TransferStatus:
 
     @classmethod
     def of(cls, server_id: str, direction: str, snapshot: Snapshot, offset: int, seconds: float) -> TransferStatus:
-        """:param seconds: since the transfer began."""
+        """Return the status of a transfer that began `seconds` ago."""
         rate = offset / seconds if seconds > 0 else 0.0
         remaining_s = (snapshot.size - offset) / rate if rate else None
         return cls(server_id, direction, snapshot.meta.last_index, offset, snapshot.size, rate, remaining_s)

@@ -33,7 +33,7 @@ class Failed(Generic[T]):
     """
     A job whose attempts have all failed.
 
-    :ivar error: that of the last attempt.
+    :ivar error: the error of the last attempt.
     :ivar time: when the last attempt failed.
     """
 

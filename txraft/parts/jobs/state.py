@@ -157,7 +157,8 @@ class Jobs(Machine, Generic[T]):
         :param delay: how long the job waits at least, in the cluster's elapsed time.
         :param key: if a job with this key waits or runs in the queue, add nothing and return the id of that job.
         :param attempts: after so many failed attempts, the job has failed.
-        :param backoff: the pause after the first failed attempt. It doubles after each further one, up to an hour.
+        :param backoff: the pause after the first failed attempt. With exponential back-off, it doubles after each
+            further one, up to an hour.
         :raises QueueFull: the queue has `max_jobs` jobs. See `require_space`.
         :raises TypeError: a client passes a payload that would arrive as another value.
         """
@@ -338,10 +339,10 @@ class Jobs(Machine, Generic[T]):
         self, id: int, token: int, worker: str, lease: timedelta = LEASE, queue: str = ""
     ) -> tuple[bool, Claimed[T] | None]:
         """
-        Return the results of `finish` and `claim`, which so take only one entry.
+        Finish a job and claim the next one in a single entry. Return the results of `finish` and `claim`.
 
-        The new job is prefetched. If its lease ends before its first renewal, the attempt doesn't count. From then on,
-        only `claim` starts that job, and this command returns None while it comes first.
+        The new job is prefetched. If its lease expires before its first renewal, the attempt doesn't count. From then
+        on, only `claim` starts that job, and this command returns None while it comes first.
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
@@ -401,7 +402,9 @@ class Jobs(Machine, Generic[T]):
         self, worker: str, queue: str = "", count: int = 1
     ) -> tuple[int | None, list[tuple[Claimed[T], int]], timedelta]:
         """
-        Return the worker's `turn`, up to `count` of its jobs with all their attempts, and their first end of a lease.
+        Return what a worker has to do: the result of `turn`, its jobs, and when the first of their leases expires.
+
+        There are up to `count` jobs, each with its limit of attempts.
 
         The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. `claim` and
         `job_of` give such a job when it comes first. `work` does this for you.
@@ -465,7 +468,7 @@ class Jobs(Machine, Generic[T]):
     @query
     def turn(self, worker: str, queue: str = "") -> int | None:
         """
-        Return None while there is no reason to claim. An idle worker watches this.
+        Tell an idle worker when to claim a job, so that not all workers claim at once. None means: keep waiting.
 
         0 means that the worker should `claim` now. Otherwise, about so many other workers could take each due job
         first, and this one should claim only if they don't.
@@ -529,7 +532,9 @@ class Jobs(Machine, Generic[T]):
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
         """
-        Return up to `limit` failed jobs of a queue, by id. For the next page, pass the last id as `after`.
+        Return up to `limit` failed jobs of a queue, by id. They are its dead letter queue.
+
+        For the next page, pass the last id as `after`.
 
         This raises an exception if one of them has a payload that can't be delivered. `listing` shows such jobs, too.
         """

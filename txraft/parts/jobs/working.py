@@ -85,7 +85,11 @@ class Job(Generic[T]):
 
     @property
     def is_held(self) -> bool:
-        """Whether it is certain that no other worker has the job. This asks no server, but this machine's clock."""
+        """
+        Whether it is certain that no other worker has the job.
+
+        This reads only this host's clock, and asks no server.
+        """
         return self._state != "over" and self._lease.until(TRUSTED) > 0
 
     def __enter__(self) -> Self:
