@@ -292,8 +292,6 @@ class Slow:
 def slow(monkeypatch) -> Iterator[Slow]:
     # Otherwise, a thread that nobody wakes would only be late.
     monkeypatch.setattr("txraft.client.blocking.LOST_S", 60)
-    for name in ("MIN_CHECK_S", "CHECK_S"):
-        monkeypatch.setattr(f"txraft.client.protocol.{name}", 60)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield Slow(listener)
 
@@ -305,7 +303,9 @@ def in_thread(function, *args) -> Future[Any]:
     return future
 
 
-def test_threads_do_not_wait_for_each_others_calls(slow):
+def test_threads_do_not_wait_for_each_others_calls(slow, monkeypatch):
+    # No timer lets the thread with the connection notice the others.
+    monkeypatch.setattr("txraft.client.blocking._wait_s", lambda *_: 15)
     bank = connect(Bank, slow.address)
     first = in_thread(bank.deposit, "slow", 1)
     held_first = slow.held.get(timeout=10)
