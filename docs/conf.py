@@ -53,6 +53,7 @@ NAVIGATION = {
         "cron",
         "shell-jobs",
         "embed",
+        "workers",
         "testing",
         "simulation",
         "deploy",

@@ -1,4 +1,4 @@
-"""Clients and embedded servers under the programs that host Python code. See the table in docs/embed.md."""
+"""Clients and embedded servers under the programs that host Python code. See the table in docs/workers.md."""
 
 import contextlib
 import importlib.util

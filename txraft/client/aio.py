@@ -28,7 +28,7 @@ class AsyncClient(Generic[M]):
         async with AsyncClient(Bank, "10.0.0.1:29921,10.0.0.2:29921") as client:
             await client.call(Bank.deposit, "ann", 20)
 
-    Any number of calls may be under way at the same time. They may be carried out in any order. Other threads may
+    Any number of calls may be under way at the same time. They may be executed in any order. Other threads may
     call, too, with event loops of their own.
 
     :param machine: the class of the state machine that the servers run.
@@ -70,9 +70,9 @@ class AsyncClient(Generic[M]):
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
-        Carry out a command, or answer a query. Return the method's result, or raise its exception.
+        Execute a command, or answer a query. Return the method's result, or raise its exception.
 
-        If you cancel the call of a command, it may still be carried out.
+        If you cancel the call of a command, it may still be executed.
 
         :param method: such as `Bank.deposit`, or `Shop.mails.put` for a part.
         """

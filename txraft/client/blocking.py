@@ -67,11 +67,11 @@ def connect(
     The end of `with` closes the connection. Without `with`, it stays open until `disconnect(bank)`, or until the
     program ends.
 
-    The servers carry out each command once, also if the leader fails meanwhile. A call raises what the method raises on
+    The servers execute each command once, also if the leader fails meanwhile. A call raises what the method raises on
     the servers, and:
 
-    - `Unavailable`: no server answered in time. The command was not carried out.
-    - `OutcomeUnknown`: the same, but the command may have been carried out.
+    - `Unavailable`: no server answered in time. The command was not executed.
+    - `OutcomeUnknown`: the same, but the command may have been executed.
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
     Threads may share the object. Their calls are under way at the same time, on one connection. Other processes can use

@@ -250,7 +250,7 @@ class RaftService(Service):
     @typed_like(TwistedClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Deferred[R]:
         """
-        Carry out a command, or answer a query, whichever server leads. Fires with the method's result, or fails with
+        Execute a command, or answer a query, whichever server leads. Fires with the method's result, or fails with
         its exception.
 
         Fails with `Stopped` if this server isn't running, and otherwise like the calls of `txraft.client.connect`.
@@ -448,7 +448,7 @@ class AsyncServer:
 
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
-        """See `RaftService.call`. If you cancel the call of a command, it may still be carried out."""
+        """See `RaftService.call`. If you cancel the call of a command, it may still be executed."""
         home, client = self._home, self._service._client
         if home is None or client is None:
             raise Stopped(self._service._why_stopped)
