@@ -19,6 +19,7 @@ from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
 from txraft.net.listening import unchanged
+from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node.settings import NodeSettings
 from txraft.server.service import FrontEnd
 
@@ -121,3 +122,15 @@ def test_more_than_50_clients_can_connect_while_the_server_is_busy():
     with service.port.socket as listening, contextlib.ExitStack() as stack:
         clients = [stack.enter_context(socket.create_connection(listening.getsockname(), 10)) for _ in range(120)]
         assert all(client.getpeername() == listening.getsockname() for client in clients)
+
+
+def test_tls_gets_the_plugins_own_factory_if_another_service_contains_its_host():
+    """The factory says whether its clients log in, and so whether they may come without a certificate."""
+    reactor, secured = Readers(), []
+    port, factory = Port(reactor), Factory()
+    port.factory = LimitedFactory(factory, Peers.CLIENTS)
+    part = FrontEnd("", reactor, None, lambda each: secured.append(each) or each)
+    port.setServiceParent(part)
+    part.privilegedStartService()
+    assert secured == [factory]
+    assert port.factory.wrappedFactory is factory

@@ -228,7 +228,9 @@ class FrontEnd(Part):
         # Twisted's default is 50. Listening again changes only that.
         if isinstance(port, tcp.Port):
             cast(Any, port).socket.listen(BACKLOG)
-        port.factory = LimitedFactory(self._secure(port.factory), Peers.CLIENTS)
+        # The port of a `Host` inside the plugin's own service has the limits already. TLS must see its factory.
+        factory = port.factory.wrappedFactory if isinstance(port.factory, LimitedFactory) else port.factory
+        port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)
 
     def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
         start()
