@@ -35,6 +35,17 @@ def test_users_are_added_changed_listed_and_removed() -> None:
     assert admin.post("/v1/users/remove", {"name": "default", "last": True}).json == {"users": []}
 
 
+def test_the_ports_for_clients_learn_of_a_removed_user() -> None:
+    """The admin port has a `Host` of its own, which is made after the plugin's."""
+    admin, told = started(), []
+    logins = admin.operations.node.logins
+    logins.is_ready, logins.on_change = True, lambda: told.append(len(admin.operations.node.sessions.users))
+    admin.post("/v1/users/add", {"name": "alice", "password": HASH})
+    admin.post("/v1/users/remove", {"name": "alice", "last": True})
+    admin.cluster.run(0.1)
+    assert told == [1, 0]
+
+
 def test_a_user_is_denied_scripts_and_allowed_them_again() -> None:
     admin, denied = started(), {"may_run_scripts": False}
     assert admin.post("/v1/users/add", {"name": "alice", "password": HASH} | denied).json == {"users": [ALICE | denied]}

@@ -75,7 +75,7 @@ class Logins:
         self.on_open: Callable[[], None] = lambda: None
         self._node = node
         self._users = node.sessions.users
-        self._users.on_change = self._changed
+        self._users.listeners.append(self._changed)
         self._clock = clock
         self._run_in_thread = run_in_thread
         self._is_change_due = False

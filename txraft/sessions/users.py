@@ -159,13 +159,14 @@ class UserTable:
     All users at one index of the log. `len()` returns their number.
 
     :ivar is_used: whether the cluster has ever had a user. Then servers of earlier versions can't read its log.
-    :ivar on_change: called after each change, with the name of a user that was removed, or an empty string.
+    :ivar listeners: each is called after a change, with the name of a user that was removed, or an empty string. A
+        server may have several `Host`s, and all of them must hear of it.
     """
 
     def __init__(self) -> None:
         self._users: dict[str, User] = {}
         self.is_used = False
-        self.on_change: Callable[[str], None] = lambda removed: None
+        self.listeners: list[Callable[[str], None]] = []
 
     def __len__(self) -> int:
         return len(self._users)
@@ -201,7 +202,7 @@ class UserTable:
             self._users[change.name] = change.of(user)
         else:
             del self._users[change.name]
-        self.on_change(change.name if change.kind is ChangeKind.REMOVE else "")
+        self._tell(change.name if change.kind is ChangeKind.REMOVE else "")
         return None
 
     def records(self) -> Iterator[bytes]:
@@ -221,5 +222,9 @@ class UserTable:
         for user in before.values():
             now = self._users.get(user.name)
             if now is not None and now.password != user.password:
-                self.on_change(user.name)
-        self.on_change("")
+                self._tell(user.name)
+        self._tell("")
+
+    def _tell(self, removed: str) -> None:
+        for listener in self.listeners:
+            listener(removed)
