@@ -21,6 +21,7 @@ from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls import encode_call
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.wire import VERSION, Hello, Query, StaleQuery, Welcome
@@ -218,7 +219,7 @@ def test_rights_hold_as_far_as_the_server_knows_them(is_embedded):
         world.call(informed, BALANCE, "ann")
 
 
-def test_no_server_answers_while_it_migrates(monkeypatch):
+def test_a_server_answers_from_the_old_state_while_it_migrates(monkeypatch):
     monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
     world = World(bank_v1.Bank)
     world.machine = bank.Bank
@@ -226,10 +227,14 @@ def test_no_server_answers_while_it_migrates(monkeypatch):
         world.network.crash(server_id)
         server.machine_id = id_of(TypedPlugin(bank.Bank))
     world.cluster.start()
-    node = world.cluster.node(world.near)
-    refusals = set()
-    assert world.cluster.run_until(
-        lambda: refusals.add(str(node.stale_reads.answer(b"", 5000))) or node.upgrades.switching.switched_index
-    )
-    assert "this server migrates its state to a new class" in refusals
+    node, answers = world.cluster.node(world.near), set()
+    switching, request = node.upgrades.switching, encode_call(bank_v1.Bank.total, (), {})
+
+    def has_switched():
+        if switching.pending_index and node.why_not_serving() is None:
+            answers.add(node.stale_reads.answer(request, 5000))
+        return switching.switched_index
+
+    assert world.cluster.run_until(has_switched)
+    assert {result_of(bank_v1.Bank.total, each) for each in answers} == {20}
     assert world.call(world.client(world.near, is_embedded=True), stale(bank.Bank.total_cents)) == 2000

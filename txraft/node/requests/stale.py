@@ -25,7 +25,6 @@ from txraft.core.quorum import committed_index
 from txraft.core.raft import Raft
 from txraft.errors import Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer
-from txraft.node.peer_versions import Upgrades
 from txraft.node.requests.pending import Waiter, answer_of
 from txraft.node.snapshots.transfer import SnapshotReceiver
 
@@ -90,12 +89,11 @@ class StaleReads:
         self,
         server: LocalServer,
         query: Callable[[bytes], object],
-        upgrades: Upgrades,
         receiver: SnapshotReceiver,
         why_not_serving: Callable[[], Refusal | None],
     ) -> None:
         self._server, self._clock, self._query = server, server.clock, query
-        self._switching, self._receiver, self._why_not_serving = upgrades.switching, receiver, why_not_serving
+        self._receiver, self._why_not_serving = receiver, why_not_serving
         self._age = _Age()
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
 
@@ -127,8 +125,6 @@ class StaleReads:
             raise Stopped("this server restores its state from a snapshot")
         if not server.can_serve or current_at_ms == _NEVER:
             raise Stopped("this server has yet to catch up with a leader")
-        if self._switching is not None and self._switching.pending_index:
-            raise Stopped("this server migrates its state to a new class")
         if (age_ms := self._clock.seconds() * 1000 - current_at_ms) > max_age_ms:
             raise Stopped(
                 f"this server was last up to date with a leader {age_ms / 1000:.3f} s ago, "
