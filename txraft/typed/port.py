@@ -253,9 +253,11 @@ class ClientConnection(Connection):
             outcome = self.host.read_many([query.body for query in group])
         else:
             outcome = self.host.propose_in_sessions(_entries(group)).addCallback(self._tell_costs)
-        self.pending += len(group)
+        # Each call of a pack may have a long result.
+        calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
+        self.pending += calls
         self.pending_bytes += size
-        outcome.addBoth(self._answer_all, [request.id for request in group], size).addErrback(self.abort)
+        outcome.addBoth(self._answer_all, [request.id for request in group], calls, size).addErrback(self.abort)
 
     def _ask_alone(self, request: Command | Query) -> None:
         """Do what `_ask` does for a client that waits for each reply. This needs no list and no Deferred."""
@@ -318,9 +320,9 @@ class ClientConnection(Connection):
             self.send(encode(Costs(self._machine.call_costs())))
         return outcomes
 
-    def _answer_all(self, outcomes: Any, request_ids: list[int], size: int) -> None:
+    def _answer_all(self, outcomes: Any, request_ids: list[int], calls: int, size: int) -> None:
         self.pending_bytes -= size
-        self.pending -= len(request_ids)
+        self.pending -= calls
         if not self.is_connected:
             return
         if isinstance(outcomes, Failure):
