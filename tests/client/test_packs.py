@@ -20,7 +20,20 @@ from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls import encode_call
 from txraft.typed.packs import MAX_PACK_CALLS, MAX_PACK_US, calls_in, encode_pack
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import Command, Costs, Hello, Pack, Reader, Reason, Refused, Reply, Result, Welcome, encode
+from txraft.typed.wire import (
+    MAX_PENDING,
+    Command,
+    Costs,
+    Hello,
+    Pack,
+    Reader,
+    Reason,
+    Refused,
+    Reply,
+    Result,
+    Welcome,
+    encode,
+)
 
 
 class Ledger(Machine):
@@ -138,6 +151,27 @@ def test_a_call_that_ended_with_nothing_done_is_not_sent_in_its_refused_pack():
     assert [calls_in(each.body) for each in sent(client)] == [[add(2), add(3)]]
 
 
+def test_the_calls_of_a_broken_up_pack_do_not_wait_in_front_of_the_pack_that_fills_the_window():
+    client = allowed(window=4)
+    send(client, add(1), add(2))
+    third, _ = send(client, add(3), add(4))
+    first_pack, second_pack = sent(client)
+    client.reply(*[Refused(each.id, Reason.OVERLOADED, "why") for each in (second_pack, first_pack)])
+    client.protocol.give_up(third)
+    client.sleep()
+    assert sent(client) == [first_pack]
+    answer(client, b"=1", b"=2")
+    assert [each.body for each in sent(client)] == [add(4)]
+
+
+def test_a_method_never_takes_the_cost_of_another():
+    # The length of these tags is the code of a slash.
+    quick, slow = (msgspec.msgpack.encode([f"{letter * 36}/0/00000000"]) for letter in "qs")
+    client = allowed(**{"q" * 36: 1, "s" * 36: MAX_PACK_US})
+    send(client, quick, quick, slow, slow)
+    assert sizes(client) == [2, 1, 1]
+
+
 def test_the_calls_of_a_pack_that_is_refused_for_good_are_tried_alone():
     client = allowed()
     send(client, add(1), add(2))
@@ -166,6 +200,19 @@ def test_a_pack_moves_to_a_new_session_only_if_it_has_done_nothing(is_in_doubt):
     errors = {client.outcomes[each] for each in ids if each in client.outcomes}
     assert [each.session for each in sent(client)] == ([] if is_in_doubt else ["T"])
     assert [type(each) for each in errors] == [OutcomeUnknown] * 2 * is_in_doubt
+
+
+def test_a_pack_that_moves_to_a_new_session_waits_for_room_for_all_its_calls():
+    client = allowed(window=4)
+    send(client, add(1), add(2))
+    send(client, add(3), add(4))
+    client.refuse(Reason.SESSION_EXPIRED)
+    client.sleep()
+    client.window = 3
+    client.grant("T")
+    assert sizes(client) == [2]
+    answer(client, b"=1", b"=2")
+    assert sizes(client) == [2]
 
 
 def test_a_call_that_the_active_version_lacks_is_sent_again_alone():
@@ -330,3 +377,16 @@ def test_a_port_refuses_what_must_not_be_a_pack_in_the_log(monkeypatch):
     monkeypatch.setattr(PackingHost, "takes_packs", False)
     assert ask(Pack(1, "1-00000000", 1, 1, good)) == (True, [Refused])
     assert packs_of(cluster) == []
+
+
+def test_each_call_of_a_pack_counts_for_what_a_connection_may_have_pending():
+    cluster, network = started()
+    connection = network.factories[cluster.elect().settings.server_id].buildProtocol(None)
+    connection.makeConnection(StringTransport())
+    body = encode_pack([add(1)] * MAX_PACK_CALLS)
+    for number in range(1, MAX_PENDING // MAX_PACK_CALLS + 2):
+        assert connection.is_reading
+        connection.dataReceived(encode(Pack(number, "1-00000000", number, 1, body)))
+    assert not connection.is_reading
+    cluster.run(1)
+    assert connection.is_reading and connection.pending == 0

@@ -149,16 +149,14 @@ class _Session:
 
     def add(self, call: _Call) -> bool:
         """Give a call its place in the session. Return False if there is no room now."""
-        sequence = self.last_sequence + 1
-        if sequence >= self.stop:
+        # A pack skips a number for each further call. So the window bounds the outcomes that the servers keep.
+        last = self.last_sequence + (len(call.members) or 1)
+        if last >= self.stop:
             self.stop = self.lowest + self.window
-            if self.unanswered and sequence >= self.stop:
+            if self.unanswered and last >= self.stop:
                 return False
-        self.last_sequence = call.sequence = sequence
-        if call.members:
-            # A pack skips a number for each further call. So the window bounds the outcomes that the servers keep.
-            self.last_sequence += len(call.members) - 1
-        self.unanswered[sequence] = call
+        call.sequence, self.last_sequence = self.last_sequence + 1, last
+        self.unanswered[call.sequence] = call
         call.session = self
         return True
 
@@ -223,7 +221,8 @@ class _Costs:
                 break
             body = call.body
             if not body.startswith(start):
-                start = body[: body.find(b"/") + 1]
+                # Not in the headers of the array and the name, where a length can look like a slash.
+                start = body[: body.find(b"/", 3) + 1]
                 call_us = by_start.get(start) or by_start.setdefault(start, self._of(body))
             left_us -= call_us
             left_bytes -= len(body) + overhead
@@ -737,7 +736,7 @@ class ClientProtocol:
         for queue in queues:
             while queue and connection.has_room(len((call := queue[0]).body)):
                 if call.members and _must_unpack(call, welcome):
-                    queue.extendleft(reversed(self._unpack(queue.popleft())))
+                    self._send_again(self._unpack(queue.popleft()))
                     continue
                 if len(queue) > 1 and connection.costs is not None and queue is self._commands:
                     call = self._pack_first(connection, connection.costs, welcome)
@@ -825,7 +824,9 @@ class ClientProtocol:
         commands = [*(call for call in again if call.kind is _COMMAND), *self._commands]
         # A new command may have to wait until one of the others has its result.
         commands.sort(key=lambda call: call.session is None or call.session is not self._session)
-        self._commands = deque(commands)
+        # The same queue, since `_requests` may be emptying it.
+        self._commands.clear()
+        self._commands += commands
 
     def _end_late_calls(self, now: float) -> None:
         while self._calls and (call := next(iter(self._calls.values()))).deadline <= now:
