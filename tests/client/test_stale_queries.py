@@ -197,6 +197,15 @@ def test_a_client_tries_another_server_if_the_state_is_too_old(is_embedded):
 
 
 @pytest.mark.parametrize("is_embedded", [False, True])
+def test_a_bound_below_the_time_between_heartbeats_is_met_and_delays_no_other_call(is_embedded):
+    world = World()
+    client, outcomes = world.client(world.near, is_embedded=is_embedded), []
+    client.call(stale(Bank.balance, 0.001), ("ann",), {}, outcomes.append)
+    assert world.call(client, Bank.deposit, "ann", 1) == 21
+    assert [result_of(Bank.balance, each) for each in outcomes] == [20]
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
 def test_rights_hold_as_far_as_the_server_knows_them(is_embedded):
     world = World()
     world.change(UserChange.adding(READER))

@@ -158,7 +158,9 @@ class RaftNode(Service):
         self.watches = Watches(server, self.query, partial(self.read_many, ()))
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
-        self.stale_reads = StaleReads(server, self.query, self.snapshots.receiver, self.why_not_serving)
+        self.stale_reads = StaleReads(
+            server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving
+        )
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.replicas, self.deployments, self.succession,

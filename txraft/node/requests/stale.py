@@ -89,11 +89,12 @@ class StaleReads:
         self,
         server: LocalServer,
         query: Callable[[bytes], object],
+        submit_read: Callable[[bytes, Waiter], None],
         receiver: SnapshotReceiver,
         why_not_serving: Callable[[], Refusal | None],
     ) -> None:
         self._server, self._clock, self._query = server, server.clock, query
-        self._receiver, self._why_not_serving = receiver, why_not_serving
+        self._submit_read, self._receiver, self._why_not_serving = submit_read, receiver, why_not_serving
         self._age = _Age()
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
 
@@ -106,6 +107,10 @@ class StaleReads:
         """Whether the server has work that waits for the end of this turn."""
         return self._clock.seconds() - self._age.ticked_at_ms / 1000 > self._server.settings.tick_s
 
+    @property
+    def _age_ms(self) -> float:
+        return self._clock.seconds() * 1000 - self._age.current_at_ms
+
     def answer(self, request: bytes, max_age_ms: int) -> object:
         """Return the machine's answer now. Or return the `Refusal`, or the exception that the machine has raised."""
         try:
@@ -116,16 +121,15 @@ class StaleReads:
 
     def _require_fit(self, raft: Raft, max_age_ms: int) -> None:
         """:raises Refusal: this server must not answer. A client tries another one after `NotLeader` or `Stopped`."""
-        server, current_at_ms = self._server, self._age.current_at_ms
         if (refusal := self._why_not_serving()) is not None:
             raise refusal
         if raft.is_outside:
             raise Stopped("this server is not a member of a cluster")
         if not raft.is_restored or self._receiver.is_restoring:
             raise Stopped("this server restores its state from a snapshot")
-        if not server.can_serve or current_at_ms == _NEVER:
+        if not self._server.can_serve or self._age.current_at_ms == _NEVER:
             raise Stopped("this server has yet to catch up with a leader")
-        if (age_ms := self._clock.seconds() * 1000 - current_at_ms) > max_age_ms:
+        if (age_ms := self._age_ms) > max_age_ms:
             raise Stopped(
                 f"this server was last up to date with a leader {age_ms / 1000:.3f} s ago, "
                 f"and max_age is {max_age_ms / 1000:g} s"
@@ -149,12 +153,21 @@ class StaleReads:
         deadline = self._clock.seconds() + self._server.settings.apply_slice_ms / 1000
         while self._waiting:
             request, max_age_ms, waiter = self._waiting.popleft()
-            answer = self.answer(request, max_age_ms)
             with _log.failuresHandled("cannot deliver an answer"):
-                if isinstance(answer, Exception):
-                    waiter.errback(answer)
-                else:
-                    waiter.callback(answer)
+                self._deliver(request, max_age_ms, waiter)
             if self._waiting and self._clock.seconds() >= deadline:
                 self._clock.callLater(0, self._answer_slice)
                 return
+
+    def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
+        if max_age_ms < self._age_ms <= self._server.settings.max_election_timeout:
+            # A healthy server is this old, so the others may refuse as well. The client would go round until its
+            # timeout, and take all its other calls along. An ordinary read meets any bound.
+            try:
+                self._submit_read(request, waiter)
+            except Refusal as refusal:
+                waiter.errback(refusal)
+        elif isinstance(answer := self.answer(request, max_age_ms), Exception):
+            waiter.errback(answer)
+        else:
+            waiter.callback(answer)
