@@ -205,6 +205,21 @@ def test_a_bound_below_the_time_between_heartbeats_is_met_and_delays_no_other_ca
     assert [result_of(Bank.balance, each) for each in outcomes] == [20]
 
 
+def test_a_callback_that_asks_again_neither_overflows_the_stack_nor_holds_the_turn():
+    world = World()
+    client, outcomes = world.client(world.near, is_embedded=True), []
+
+    def ask(outcome=None):
+        outcomes.append(outcome)
+        if len(outcomes) < 2000:
+            client.call(BALANCE, ("ann",), {}, ask)
+
+    ask()
+    assert 1 < len(outcomes) < 100
+    assert world.cluster.run_until(lambda: len(outcomes) == 2000)
+    assert client.link is None
+
+
 @pytest.mark.parametrize("is_embedded", [False, True])
 def test_rights_hold_as_far_as_the_server_knows_them(is_embedded):
     world = World()

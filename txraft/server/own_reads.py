@@ -6,6 +6,9 @@ from txraft.frontend import ANYBODY, Logins, User
 from txraft.node import RaftNode
 from txraft.typed.wire import MAX_RESULT_BYTES
 
+MAX_IN_A_ROW = 32
+"""One of so many answers waits for the next turn. A write needs several turns, and callbacks that ask again nest."""
+
 
 class OwnReads:
     """
@@ -24,11 +27,12 @@ class OwnReads:
         # The entries of the table of users for which the password was right, and for which it was last checked.
         self._user: User | None = None
         self._checked: User | None = None
+        self._answers = 0
 
     @property
     def must_yield(self) -> bool:
         """Whether the caller must wait for the next turn. Else a loop that polls a flag would block its own server."""
-        return self._node.stale_reads.is_tick_due
+        return self._answers % MAX_IN_A_ROW == 0 or self._node.stale_reads.is_tick_due
 
     def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
         """Return the outcome of a stale query, or None if this server doesn't simply answer it now."""
@@ -36,6 +40,7 @@ class OwnReads:
             return None
         outcome = self._node.stale_reads.answer(request, max_age_ms)
         if isinstance(outcome, bytes) and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
+            self._answers += 1
             return outcome
         return None
 
