@@ -399,3 +399,16 @@ def test_a_child_that_is_forked_during_a_call_of_another_thread_does_not_repeat_
         child.join(10)
         slow.go(*held)
         assert (child.exitcode, pending.result(10), slow.sessions, slow.held.empty()) == (7, 1, 2, True)
+
+
+def test_a_client_that_no_threads_share_needs_no_file_besides_its_socket(slow, monkeypatch):
+    pipes, pipe = [], os.pipe
+    monkeypatch.setattr(os, "pipe", lambda: pipes.append(None) or pipe())
+    with connect(Bank, slow.address) as bank:
+        pending = in_thread(bank.deposit, "slow", 1)
+        held = slow.held.get(timeout=10)
+        assert not pipes
+        assert bank.deposit("ann", 2) == 2
+        assert len(pipes) == 1
+        slow.go(*held)
+        assert pending.result(10) == 1

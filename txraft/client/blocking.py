@@ -46,6 +46,13 @@ Ctrl-C may hit a thread just when it passes an outcome or the connection to anot
 So a thread that sleeps looks again this often, and a call without an outcome ends this long after its timeout.
 """
 
+UNSHARED_S = 0.01
+"""
+A bell takes two files, and a program may have hundreds of clients. So a client gets one only when threads share it.
+
+Until then, a thread that waits for the server looks for other threads this often.
+"""
+
 _CLOSED = "the client was closed"
 _NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -231,6 +238,7 @@ class _Client:
         self._locks: dict[int, threading.Lock] = {}
         self._socket: socket.socket | None = None
         self._unsent = b""
+        self._unshared_s = UNSHARED_S
         self.is_closed = False
         self._begin()
 
@@ -238,9 +246,9 @@ class _Client:
         return _unpickled, (self.servers, self.timeout_s, self._tls_dir, self.login)
 
     def twin(self) -> _Client:
-        """Return a client with the same settings, and a connection of its own."""
+        """Return a client with the same settings, and a connection of its own. It is for one thread."""
         twin = object.__new__(_Client)
-        vars(twin).update(vars(self), _locks={}, _socket=None, is_closed=False)
+        vars(twin).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
         twin._begin()
         return twin
 
@@ -438,24 +446,28 @@ class _Client:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = connection if self.tls is None else self.tls.wrap_socket(connection)
         self._socket.setblocking(False)
-        self._bell = self._bell or Bell()
         self._protocol.connected(monotonic())
 
     def _exchange(self, wait_s: float, limit: _Limit | None) -> None:
         """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
-        connection, bell = self._socket, self._bell
-        if connection is None or bell is None:
+        connection = self._socket
+        if connection is None:
             # Looked up now, since gevent may have replaced it after the import.
             (time.sleep if limit is None else limit.closed.wait)(wait_s)
             return
         if self._unsent:
             self._send()
+        if self._bell is None and (limit is not None or len(self._calls) > 1):
+            with contextlib.suppress(OSError):
+                self._bell = Bell()
+        if (bell := self._bell) is None:
+            wait_s = min(wait_s, self._unshared_s)
         # First this, then the look at the news. So each of them is either seen, or rings the bell.
         self._is_polling = True
         has_news = self._news or (limit is not None and limit.closed.is_set)
-        ready = _poll(connection.fileno(), bell.heard, bool(self._unsent), 0 if has_news else wait_s)
+        ready = _poll(connection.fileno(), bell, bool(self._unsent), 0 if has_news else wait_s)
         self._is_polling = False
-        if bell.heard in ready:
+        if bell is not None and bell.heard in ready:
             bell.silence()
         if connection.fileno() not in ready:
             return
@@ -492,14 +504,16 @@ def _wait_s(wake_at: float, limit: _Limit | None) -> float:
     return max(0.001, (wake_at if limit is None else min(wake_at, limit.deadline)) - monotonic())
 
 
-def _poll(connection: int, bell: int, has_unsent: bool, wait_s: float) -> Container[int]:
-    """Wait until one of two files can be read, or the connection takes unsent data. Return those that are ready."""
+def _poll(connection: int, bell: Bell | None, has_unsent: bool, wait_s: float) -> Container[int]:
+    """Wait until the connection or the bell can be read, or unsent data can be sent. Return the ready files."""
     # Looked up now, since gevent replaces both functions. eventlet removes `poll`.
     if not hasattr(select, "poll"):
-        return select.select([connection, bell], [connection] if has_unsent else [], [], wait_s)[0]
+        heard = [connection] if bell is None else [connection, bell.heard]
+        return select.select(heard, [connection] if has_unsent else [], [], wait_s)[0]
     poll = select.poll()
     poll.register(connection, select.POLLIN | select.POLLOUT if has_unsent else select.POLLIN)
-    poll.register(bell, select.POLLIN)
+    if bell is not None:
+        poll.register(bell.heard, select.POLLIN)
     return dict(poll.poll(1000 * wait_s))
 
 
