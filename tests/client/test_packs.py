@@ -179,6 +179,17 @@ def test_the_calls_of_a_pack_that_is_refused_for_good_are_tried_alone():
     assert [each.body for each in sent(client)] == [add(1), add(2)]
 
 
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+def test_a_pack_is_divided_for_a_server_with_a_lower_limit_only_if_it_has_done_nothing(is_in_doubt):
+    client = allowed()
+    ids = send(client, add(1, 300), add(2, 300))
+    client.refuse(Reason.OUTCOME_UNKNOWN if is_in_doubt else Reason.OVERLOADED)
+    client.lose()
+    client.reply(Welcome(1, (), "", 400, True))
+    assert sizes(client) == ([] if is_in_doubt else [1, 1])
+    assert [isinstance(client.outcomes.get(each), OutcomeUnknown) for each in ids] == [is_in_doubt] * 2
+
+
 def test_a_pack_that_nobody_waits_for_frees_its_place():
     client = allowed(window=2)
     for each in send(client, add(1), add(2)):

@@ -123,6 +123,19 @@ def test_the_switch_comes_when_the_last_member_has_the_new_class():
     world.cluster.check_replay()
 
 
+def test_each_call_of_a_pack_runs_once_across_the_switch():
+    world, outcomes = World(), []
+    for name in world.ids:
+        world.deploy(name, NEW)
+        for _ in range(20):
+            for _ in range(5):
+                world.client.call(OLD.deposit, ("bob", 1), {}, outcomes.append)
+            world.run(0.05)
+    world.wait(lambda: len(outcomes) == 300 and world.versions() == {2})
+    assert sorted(result_of(OLD.deposit, each) for each in outcomes) == [*range(1, 301)]
+    assert world.replicas()[0].position[0] < 200, "too few calls have shared an entry"
+
+
 def test_the_old_file_is_a_full_rollback_until_the_switch():
     world = World()
     for machine in (NEW, OLD):
