@@ -136,3 +136,9 @@ def test_payloads_do_not_keep_the_read_buffer_alive_or_change_with_it() -> None:
     (first,) = splitter.feed(stream[3:20])
     (second,) = splitter.feed(stream[20:])
     assert (type(first), first, second) == (bytes, b"first", b"second")
+
+
+@pytest.mark.parametrize("method", [b"GET", b"POST"])
+def test_a_request_of_a_browser_is_named(method):
+    [why] = outcome([method + b" / HTTP/1.1\r\n"])
+    assert why.endswith("It looks like HTTP, which this port doesn't serve")

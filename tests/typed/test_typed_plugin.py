@@ -9,6 +9,7 @@ import enum
 import os
 import random
 import re
+import secrets
 import subprocess
 import sys
 import time
@@ -211,6 +212,10 @@ class Worldly(Machine):
     def shard(self, user: str) -> int:
         return hash(user) % 16
 
+    @command
+    def token(self) -> str:
+        return secrets.token_hex()
+
     def helper(self) -> uuid.UUID:
         return uuid.uuid4()
 
@@ -351,6 +356,7 @@ def test_the_simulation_passes_a_machine_with_long_entries() -> None:
         ("method", "datetime.datetime.now, which differs between servers; use self.now"),
         ("environment", "os._Environ, which differs between servers; let the caller pass the value"),
         ("shard", "builtins.hash, which differs between servers; use zlib.crc32, for example"),
+        ("token", "secrets.token_hex, which differs between servers; let the caller make the secret"),
         ("helper", "uuid.uuid4, which differs between servers; use self.random"),
         ("default", "the default [], which differs between servers; use None, since all calls share it"),
     ],

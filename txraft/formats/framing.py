@@ -11,6 +11,7 @@ from struct import Struct
 
 import google_crc32c
 
+_HTTP_STARTS = (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC")
 _HEADER = Struct(">II")
 HEADER_BYTES = _HEADER.size
 
@@ -94,4 +95,5 @@ class Splitter:
     def _length_error(self, length: int) -> FramingError:
         if length == 0:
             return FramingError("empty frame")
-        return FrameTooLong(f"frame of {length} bytes, but the limit here is {self.max_frame_bytes}")
+        hint = ". It looks like HTTP, which this port doesn't serve" if length.to_bytes(4) in _HTTP_STARTS else ""
+        return FrameTooLong(f"frame of {length} bytes, but the limit here is {self.max_frame_bytes}{hint}")
