@@ -25,13 +25,13 @@ def show_code(monkeypatch):
 
 class World:
     """
-    Servers that begin with the first code.
+    Servers that begin with the same code.
 
     :ivar told: the result of each acknowledged sale, by its number.
     :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
     """
 
-    def __init__(self, seed=0, size=3, passive=0, **settings):
+    def __init__(self, seed=0, size=3, passive=0, code=first, **settings):
         self.codes, self.told, self.snapshots = {}, {}, []
         self.rng, self._numbers = random.Random(seed), itertools.count()
         self.cluster = Cluster(
@@ -46,7 +46,7 @@ class World:
         self.cluster.record.compares = True
         self.network = Network(self.cluster, seed)
         for name in self.ids:
-            self.start(name, first)
+            self.start(name, code)
         self.wait(lambda: all(self.serves(name) and self.active(name) for name in self.ids))
 
     # -- operators

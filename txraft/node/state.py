@@ -27,6 +27,7 @@ from txraft.interfaces import (
     IStateMachine,
     ITimedStateMachine,
     ITimeOfDayMachine,
+    IVersionedMachine,
 )
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.requests.pending import Proposals
@@ -60,6 +61,7 @@ class State:
     :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
+    :ivar additions: the machine's `txraft.typed.additions.Additions`; None if it isn't a typed one.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
@@ -85,6 +87,7 @@ class State:
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
+        self.additions: Any = getattr(IVersionedMachine(machine, None), "txraft_additions", None)
         self._note_code()
 
     @property
@@ -107,6 +110,8 @@ class State:
         self.code = own if isinstance(own, Code) else self._code
         self.is_foreign = active is not None and active.fingerprint != self.fingerprint
         self.is_trusted = not (self.is_foreign or self.doubt_index)
+        if self.additions is not None and self.additions.is_protected is (active is None):
+            self.run(self.additions.protect, active is not None)
 
     def _note_change(self, run: EntryRun) -> None:
         self.changed_index = run.last_index

@@ -58,6 +58,7 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar problem: why there is no digest; empty if there is one.
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
     :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
+    :ivar is_partial: the state has values in fields that the active version lacks, which the digests leave out.
     """
 
     index: int
@@ -70,6 +71,7 @@ class Report(Struct, frozen=True, tag="report"):
     problem: str = ""
     asks_again: bool = False
     changed_parts: tuple[str, ...] | UnsetType = UNSET
+    is_partial: bool | UnsetType = UNSET
 
     def says_same(self, other: Report) -> bool:
         """Return whether both describe the same state, or have the same problem."""

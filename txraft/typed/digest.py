@@ -14,7 +14,8 @@ once. Nothing here is recursive, and no step takes long without a call of `progr
 followed the references. So the containers that lead to a cycle are collected as a graph, and the nodes that can't be
 told apart are merged. What is left is the same for all equal values.
 
-**Versions.** A later class may have more fields. `Fields` leaves out those that the active version lacks.
+**Versions.** A later class may have more fields. `Fields` leaves out those that the active version lacks, and
+notes whether they hold anything.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
+from txraft.typed.records import RECORD, family_of, record_of
+
 if TYPE_CHECKING:
     from txraft.typed.types import Description
     from txraft.typed.versions import Schema
@@ -48,6 +51,7 @@ _T = TypeVar("_T")
 
 _encode = msgspec.msgpack.Encoder().encode
 _PLAIN = frozenset({type(None), bool, int, str, bytes})
+_CONTAINERS = dict, set, frozenset, list, tuple, deque
 _SHORT_BYTES = 64
 _LONG_BYTES = 1000
 _BYTES_PER_VALUE = 200
@@ -84,9 +88,11 @@ class Fields:
 
     :param active: the schemas of the active versions, by the path of the part.
     :param own: those of this server's classes.
+    :ivar are_filled: whether a record has a further field, and a restore without that field might give another value.
     """
 
     def __init__(self, active: Mapping[str, Schema], own: Mapping[str, Schema]) -> None:
+        self.are_filled = False
         self._is_later = any(own[path].is_ahead_of(schema) for path, schema in active.items())
         self._known: dict[str, set[tuple[str, ...]]] = defaultdict(set)
         for schema in active.values():
@@ -109,6 +115,31 @@ class Fields:
                 f"the active version doesn't say which fields a {kind.__name__} has, and this server has a later one"
             )
         return tuple(own[key] for key in max(sorted(fitting), key=len, default=sorted(own)))
+
+    def reader(self, kind: type) -> Callable[[Any], tuple[Iterable[Any], int]]:
+        """Return a function for the values that count in a record of this class, and their number. See `of`."""
+        names = self.of(kind)
+        added = [name for name in _fields_of(kind).values() if name not in names]
+
+        def read(record: object) -> tuple[Iterable[Any], int]:
+            if added and not self.are_filled:
+                self.are_filled = not all(_has_default(record, name) for name in added)
+            return [getattr(record, name, None) for name in names], len(names)
+
+        return read
+
+
+def _has_default(record: Any, name: str) -> bool:
+    """Return whether a restore would surely give this new field the value that it has."""
+    kind: Any = type(record)
+    if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
+        return False
+    if not about.has_default(name) or not hasattr(record, name):
+        return False
+    value, default = getattr(record, name), about.default(name)
+    # `==` may overlook a field of a record.
+    is_simple = not (_is_record(type(default)) or (isinstance(default, _CONTAINERS) and default))
+    return value is default or (is_simple and type(value) is type(default) and value == default)
 
 
 def outline_of(kind: type) -> str:
@@ -242,9 +273,7 @@ def _shape_of(fields: Fields, kind: type) -> _Shape | None:
     if issubclass(kind, Enum):
         return None
     if _is_record(kind):
-        names = fields.of(kind)
-        tag = b"r" + _encode(kind.__name__)
-        return tag, lambda record: ([getattr(record, name, None) for name in names], len(names))
+        return b"r" + _encode(kind.__name__), fields.reader(kind)
     if issubclass(kind, dict):
         return _DICT, lambda pairs: (chain.from_iterable(pairs.items()), 2 * len(pairs))
     if issubclass(kind, set | frozenset | list | tuple | deque):

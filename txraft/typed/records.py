@@ -182,6 +182,10 @@ class Record:
         """Return whether a field has a default."""
         return name in self._defaults
 
+    def default(self, name: str) -> object:
+        """Return the default of a field that has one."""
+        return self._defaults[name]()
+
     def set_default(self, records: Sequence[object], name: str) -> None:
         """Give each object the default of a field, if it has one."""
         if name in self._defaults:

@@ -28,6 +28,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
+from txraft.typed.additions import Added, Additions
 from txraft.typed.calls import (
     STOPPING,
     TAG,
@@ -128,12 +129,14 @@ class TypedStateMachine:
     :ivar switching: the migrations to later classes.
     :ivar floor: see `txraft.typed.floor`.
     :ivar transactions: None unless the active version has a `Database`.
+    :ivar txraft_additions: see `txraft.typed.additions`.
     :ivar txraft_files: None unless one of the classes has a `Database`.
     """
 
     _log = Logger()
     _calls: Codec
     _leader_calls: Codec
+    _run: Callable[[bytes, bool], bytes]
 
     def __init__(self, machine: type[Machine]) -> None:
         """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
@@ -152,6 +155,7 @@ class TypedStateMachine:
         self.txraft_files = Files(new_store(stored[0]).descriptors) if stored else None
         self.switching = Switching(self, self._lineage)
         self.floor = Floor()
+        self.txraft_additions = Additions()
         self._use(machine, made)
         self._follow(None)
         if self._layout.is_new:
@@ -230,7 +234,7 @@ class TypedStateMachine:
     def _apply_pack(self, pack: bytes) -> bytes:
         outcomes = []
         attributes, calls = vars(self.machine), calls_in(pack)
-        decoded = self._decode_all(calls) if self.transactions is None else []
+        decoded = self._decode_all(calls) if self._run == self._carry_out else []
         try:
             for number, data in enumerate(calls):
                 attributes[IN_PACK] = number
@@ -434,6 +438,7 @@ class TypedStateMachine:
                     # Not those of the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
                 self._attempt(part.wake, is_changing=True)
+                self.txraft_additions.reset()
 
     def _attempt(
         self,
@@ -618,12 +623,27 @@ class TypedStateMachine:
         is_own = self.versions() == {path: schema.version for path, schema in self._own.items()}
         is_own = is_own and not any(own.is_ahead_of(self._schemas[path]) for path, own in self._own.items())
         self.upgrade = None if is_own else self._make_upgrade(Level.V0_3, True)
+        self.txraft_additions.follow([*self._additions()], self._own[""].version)
+        self._run = self.txraft_additions.around(self._run)
+
+    def _additions(self) -> Iterator[Added]:
+        """Yield the attributes that wait for a version. txraft's parts don't write to those of a later revision."""
+        if self.in_force is None or self.upgrade is None:
+            return
+        entry, versions = upgrades.decode(self.upgrade[1:]), self.versions()
+        for path, each in {"": entry, **entry.parts}.items():
+            names = self._added(self._layout.parts[path], each.schema)
+            is_revised = path in versions and each.schema.revision > self._schemas[path].revision
+            if names and not (is_revised and each.schema.version == versions[path]):
+                title = full_name(self._name, path).rstrip(".")
+                codec = _attributes_codec(self.running_class, path, *names)
+                yield Added(self._objects[path], title, path not in versions, codec, each.state)
 
     def _follow_store(self) -> None:
         """Commands become transactions with the version that has the `Database`, and so on all servers at once."""
         own = transactions_of(self.machine)
         self.transactions: Transactions | None = own if own is not None and own.path in self._schemas else None
-        self._run: Callable[[bytes, bool], bytes] = self._carry_out if self.transactions is None else self._transact
+        self._run = self._carry_out if self.transactions is None else self._transact
         if own is not None:
             own.store.is_active = self.transactions is not None
         if self.transactions is not None:
@@ -694,6 +714,7 @@ class TypedStateMachine:
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         fields = Fields(self._schemas, self._own)
         digests = {name: digest_of(value, progress, fields) for name, value in self.state().items()}
+        self.txraft_additions.fills_fields = fields.are_filled
         if (stored := self.transactions) is not None:
             digests |= {f"{stored.path} {table}": each for table, each in stored.store.digests(progress).items()}
         return digests

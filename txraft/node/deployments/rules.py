@@ -6,8 +6,8 @@ The log has calls, and not their effects. So an entry means what the code does t
 
 1. A server's state is *unconfirmed* once other code than the active one has applied an entry (`State.doubt_index`). It
    takes no snapshot then, so each snapshot has a confirmed state.
-2. An equal digest confirms the state again (`txraft.node.replicas.confirmation`). So does the snapshot of another
-   server.
+2. An equal digest confirms the state again (`txraft.node.replicas.confirmation`), if it covers the whole state
+   (`txraft.typed.additions`). So does the snapshot of another server.
 3. Only a server with the active code and a confirmed state serves clients. The others are *on standby*: they vote and
    apply entries, and send their clients to the leader.
 4. A leader with a confirmed state activates its own code if no server that serves can lead. Until then, it appends no
@@ -441,6 +441,8 @@ class Deployments:
                 yield Reason("changed_code", texts.never_alike(odd), grace_s=USUAL_ROLLOUT_S)
         elif not state.is_trusted and not self._has_migrated:
             yield self._why_on_standby(raft, active)
+        if state.additions is not None and state.additions.early_write:
+            yield Reason("early_write", state.additions.early_write)
 
     def _why_on_standby(self, raft: Raft, active: Activate) -> Reason:
         state, last = self._state, self._replicas.confirmation
@@ -464,7 +466,9 @@ class Deployments:
             if active is not None and self._told[0]:
                 self._log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced, self._told = active, ("", now, False)
-        reason = next(self.reasons(), None) if not self._state.is_trusted and server.phase is Phase.RUNNING else None
+        # The machine logs an early write itself.
+        reasons = (each for each in self.reasons() if each.code != "early_write")
+        reason = next(reasons, None) if not self._state.is_trusted and server.phase is Phase.RUNNING else None
         if reason is None:
             return
         if reason.code == "past_unconfirmed" and len(raft.membership.members) == 1:

@@ -225,7 +225,9 @@ class Replicas:
     def _digested(self, outcome: Digest | Failure, report: Report) -> None:
         self._digesting, self._look_at = None, 0.0
         if isinstance(outcome, Digest):
-            self._report = msgspec.structs.replace(report, digests=outcome.parts, cost_ms=outcome.cost_ms)
+            self._report = msgspec.structs.replace(
+                report, digests=outcome.parts, cost_ms=outcome.cost_ms, is_partial=outcome.is_partial or msgspec.UNSET
+            )
         elif not outcome.check(CancelledError):
             problem = f"its digest failed: {type(outcome.value).__name__}: {outcome.value}"
             # The text may have a lone surrogate, which msgpack refuses.

@@ -37,10 +37,11 @@ _MAX_NAME_CHARACTERS = 80
 
 
 class Digest(msgspec.Struct, frozen=True):
-    """A hash of each part of the state by name, and the processor time for that."""
+    """A hash of each part of the state by name, and the processor time for that. See `Report` for `is_partial`."""
 
     parts: dict[str, bytes]
     cost_ms: int
+    is_partial: bool = False
 
 
 class _TooLarge(BaseException):
@@ -86,7 +87,7 @@ class Digester:
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
         digest = self._note(msgspec.msgpack.decode(data or b"", type=Digest))
-        return Digest(digest.parts, digest.cost_ms + fork_ms)
+        return Digest(digest.parts, digest.cost_ms + fork_ms, digest.is_partial)
 
     def _note(self, digest: Digest) -> Digest:
         self._cost_ms = digest.cost_ms
@@ -107,7 +108,8 @@ class Digester:
         for number, (name, data) in enumerate(parts):
             shown = name[:_MAX_NAME_CHARACTERS] if number < MAX_PARTS else "other parts"
             hashes.setdefault(shown, hashlib.blake2b(digest_size=16)).update(hashlib.blake2b(data).digest())
-        return Digest({name: each.digest() for name, each in hashes.items()}, int((self.cpu_s() - began) * 1000))
+        digests, additions = {name: each.digest() for name, each in hashes.items()}, self._state.additions
+        return Digest(digests, int((self.cpu_s() - began) * 1000), additions is not None and additions.fills_fields)
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:

@@ -1,0 +1,127 @@
+"""An old command writes to what a new version adds, while a simulated cluster gets that version."""
+
+import pytest
+
+from tests.support.seeds import seeds
+from tests.support.simulated_deployments import World, show_code
+from tests.support.tills import derived, listing, unguarded
+from txraft.testing.world import server as simulated
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def replica(world, name):
+    return world.cluster.servers[name].machine
+
+
+def common_state(world, code):
+    """Wait for version 2, and return the machine of a server. All must have its state."""
+    world.wait(lambda: all(replica(world, name).version_in_force == 2 for name in world.ids))
+    world.check(code)
+    states = [replica(world, name).digest(int) for name in world.ids]
+    assert states == [states[0]] * len(states)
+    assert not any(node.replicas.quarantined() for node in world.cluster.running())
+    return replica(world, "s1").machine
+
+
+def snapshots_received(world):
+    return sum(node.snapshots.status().received for node in world.cluster.running())
+
+
+def up_to_the_last_stop(code, amount):
+    """Return a cluster in which the new code is active on two servers. The version waits for the third."""
+    world = World(code=listing)
+    for name in ("s1", "s2"):
+        world.deploy(name, code)
+        world.sell(amount)
+    world.stop("s3")
+    world.wait(lambda: world.all_serve(code))
+    return world
+
+
+def test_a_call_that_the_old_code_has_answered_leaves_new_fields_at_their_defaults():
+    world = up_to_the_last_stop(unguarded, 20)
+    world.start("s3", unguarded)
+    assert [sale.amount for sale in common_state(world, unguarded).sales] == [0, 0, 0]
+
+
+def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_attributes_empty():
+    world = up_to_the_last_stop(unguarded, 20)
+    world.sell(30)
+    world.deploy("s1", unguarded)
+    world.sell(40)
+    world.start("s3", unguarded)
+    till = common_state(world, unguarded)
+    assert [(sale.amount, sale.place) for sale in till.sales[2:4]] == [(30, 1), (40, 1)]
+    assert till.large == 0
+    world.sell(50)
+    world.sell(60)
+    assert common_state(world, unguarded).large == 2
+
+
+def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_code_has_filled():
+    world = up_to_the_last_stop(unguarded, 1)
+    world.sell(30)
+    world.start("s3", listing)
+    world.wait(lambda: world.is_ready("s3"))
+    world.run(3)
+    world.deploy("s3", unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 30
+
+
+def test_new_fields_with_their_defaults_need_no_snapshot_and_no_warning():
+    world = up_to_the_last_stop(unguarded, 1)
+    assert snapshots_received(world) == 0
+    assert not world.reasons("s1")
+
+
+def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers():
+    world = World(code=listing)
+    world.deploy("s1", unguarded)
+    world.sell(20)
+    world.wait(lambda: "early_write" in world.reasons("s1"))
+    reason = world.reasons("s1")["early_write"]
+    assert "Till.large, Till.mails" in reason.sentence and "if self.version >= 2" in reason.sentence
+    assert not reason.grace_s and world.is_ready("s1")
+    for name in ("s2", "s3"):
+        world.deploy(name, unguarded)
+    common_state(world, unguarded)
+    assert not world.reasons("s1")
+
+
+def test_a_log_without_an_active_code_replays_as_in_release_0_3(monkeypatch):
+    monkeypatch.setattr("txraft.node.deployments.rules.Deployments._may_begin", lambda *_: False)
+    monkeypatch.setattr(World, "active", lambda *_: True)
+    world = World(size=1, code=listing)
+    world.sell(20)
+    world.sell(30)
+    world.kill("s1")
+    world.start("s1", unguarded)
+    world.sell(1)
+    assert [sale.place for sale in replica(world, "s1").machine.sales] == [1, 2, 0]
+
+
+def test_a_field_that_post_init_fills_is_filled_in_each_record():
+    world = up_to_the_last_stop(derived, 1)
+    world.start("s3", derived)
+    assert [sale.first_number for sale in common_state(world, derived).sales] == [0, 1, 2]
+    assert all(world.node(name).snapshots.status().received for name in ("s1", "s2"))
+
+
+@pytest.mark.parametrize("seed", seeds(1, 5))
+def test_the_replicas_are_equal_after_a_rollout_under_load(seed):
+    world, amounts = World(seed, code=listing), [1, 20]
+    world.keep_selling(amounts, pause_s=0.2)
+    for name in world.rng.sample(world.ids, 3):
+        world.stop(name)
+        world.goes_on()
+        world.start(name, unguarded)
+        world.wait(lambda: world.is_ready(name))  # noqa: B023
+        world.goes_on()
+    amounts.clear()
+    world.run(2)
+    common_state(world, unguarded)
