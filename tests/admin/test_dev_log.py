@@ -54,7 +54,7 @@ def test_what_all_servers_print_is_shown_once_each_time_with_its_traceback(logs,
 def test_leaders_and_changes_of_health_are_news_until_the_stop(logs, shown):
     logs.release(is_serving=True)
     story = [(VERDICT, "info", "Healthy"), (NODE, "info", "leader in term 3"), (VERDICT, "warn", "Degraded")]
-    for each in [*story, story[0]]:
+    for each in [*story, (VERDICT, "warn", "Healthy")]:
         logs.add("n1", event(*each))
     logs.release(is_serving=False)
     for each in [*story, ("txraft.node.leadership.Succession", "warn", "stopping as the leader")]:

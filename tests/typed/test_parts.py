@@ -564,3 +564,9 @@ def test_the_rules_for_versions_cover_parts(after: Any, message: str | None) -> 
         return
     with pytest.raises(WrongVersion, match=message):
         replica.restore(snapshot)
+
+
+@pytest.mark.parametrize("duration", [60, 0.5, "60", None])
+def test_time_passes_only_by_a_timedelta(duration):
+    with pytest.raises(TypeError, match=r"is no timedelta; pass one such as timedelta\(seconds=30\)"):
+        pass_time(Locks(), duration)

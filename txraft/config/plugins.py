@@ -193,8 +193,20 @@ def _import_state_machine(wanted: str) -> IStateMachinePlugin:
         plugin = attrgetter(attribute)(import_module(module))
     except Exception as error:
         # The module may raise anything while it is imported.
-        raise ConfigError(f"state_machine={wanted} can't be imported: {_why_not_imported(error, module)}") from error
+        why = _why_a_file(error, module, attribute) or _why_not_imported(error, module)
+        raise ConfigError(f"state_machine={wanted} can't be imported: {why}") from error
     return plugin_of(plugin, f"state_machine={wanted}")
+
+
+def _why_a_file(error: Exception, module: str, attribute: str) -> str:
+    """Return what to write instead of a file's name. Empty if that isn't the mistake."""
+    is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
+    if not (module.endswith(".py") or "/" in module) or not (is_missing or module.startswith(".")):
+        return ""
+    path = os.path.relpath(module.removesuffix(".py") or ".")
+    if all(step.isidentifier() for step in path.split("/")):
+        return f"name the module, and not its file: {path.replace('/', '.')}:{attribute}"
+    return f"name the module, and not its file: {os.path.basename(path)}:{attribute}, with its directory in PYTHONPATH"
 
 
 def _why_not_imported(error: Exception, module: str) -> str:

@@ -69,7 +69,10 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
     This calls `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
 
     :raises RuntimeError: the timers or those methods never stop asking for more.
+    :raises TypeError: the duration is no `timedelta`.
     """
+    if not isinstance(duration, dt.timedelta):
+        raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
     machine.now += duration
     machine.elapsed += duration
     parts = parts_in(machine)

@@ -31,7 +31,7 @@ from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
 from txraft.typed.calls import is_command
-from txraft.typed.determinism import require_deterministic
+from txraft.typed.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions import methods_of
 from txraft.util.clock import use_monotonic_clock
@@ -47,6 +47,8 @@ REFUSAL_S = 2.0
 SLOW_STOP_S = 5.0
 """After this time, a second Ctrl-C kills the servers. An earlier one is more likely a habit."""
 STOP_TIMEOUT_S = 300.0
+
+_CANNOT_RUN = "stopping, because the cluster cannot run; see the servers' log lines above"
 
 # Each server gets its own process group. So Ctrl-C reaches only raftctl, which stops each server once. On Linux, the
 # kernel sends the server a SIGTERM when raftctl dies (PR_SET_PDEATHSIG, 1), so that no server outlives it.
@@ -160,7 +162,11 @@ def find_checked(machine: str) -> IStateMachinePlugin:
     """
     plugin = find_state_machine(machine)
     if isinstance(plugin, TypedPlugin):
-        require_deterministic(plugin.machine)
+        try:
+            require_deterministic(plugin.machine)
+        except ConfigError as error:
+            advice = f"No server was started. Correct the line, or end it with `{ALLOWED}` if it is right"
+            raise ConfigError(f"{error.problem}\n{advice}", error.where) from None
     return plugin
 
 
@@ -529,10 +535,19 @@ class DevCluster:
         self.exit_status = 1
         self._logs.release(is_serving=self._has_leader)
         self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
-        if not self._has_leader or not any(other.is_running for other in self._processes):
-            self._give_up("stopping, because the cluster cannot run; see the servers' log lines above", self._afresh)
+        if not self._has_leader:
+            self._give_up(_CANNOT_RUN, self._afresh)
+            return
+        self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
+        if not any(other.is_running for other in self._processes):
+            Deferred.fromCoroutine(self._leave())
+
+    async def _leave(self) -> None:
+        """Exit after the last own server. The user may have started others again, as in a rolling upgrade."""
+        if names := [process.server.name for process in self._processes if await self._ask(process)]:
+            self._give_up(f"exiting, because its own servers have ended. Still running: {', '.join(names)}")
         else:
-            self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
+            self._give_up(_CANNOT_RUN, self._afresh)
 
     def interrupt(self) -> None:
         """Handle Ctrl-C."""

@@ -73,8 +73,10 @@ class ServerLogs:
             self._shows_rest[name] = self._matters(source, level, text) and self._is_first(name, text)
         if not self._shows_rest[name]:
             return None
-        # twistd gives all that a program writes to stderr the level of an error.
-        return f"{event['time']} {'' if source == 'stderr' else _LEVELS.get(level, '')}{text}"
+        # twistd gives all that a program writes to stderr the level of an error. A recovery has the level of a warning,
+        # so that it reaches whoever has heard of the problem.
+        is_harmless = source == "stderr" or (source.startswith(_VERDICT) and text.startswith("Healthy"))
+        return f"{event['time']} {'' if is_harmless else _LEVELS.get(level, '')}{text}"
 
     def _is_news(self, verdict: str) -> bool:
         """Return whether the cluster's health has changed. Each server has its own words for the reason."""
