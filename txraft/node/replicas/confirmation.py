@@ -81,8 +81,8 @@ def confirm(
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
-    if equal := [*filter(own.says_same, comparable)]:
-        is_whole = not any(each.is_partial is True for each in (own, *equal))
+    if any(map(own.says_same, comparable)):
+        is_whole = not any(each.is_partial is True for each in (own, *comparable))
         return Confirmation(own.index, Result.EQUAL if is_whole else Result.INCOMPARABLE)
     awaited = {*witnesses} & {*findings.current.check.members} - {each.server_id for each in reports}
     if awaited and may_wait and not any(isinstance(each, Check) for each in later):
