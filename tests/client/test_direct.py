@@ -164,3 +164,12 @@ def test_closing_the_client_closes_its_connection_at_the_port():
     program.work(1)
     program.client.close()
     assert not program.factory.connections
+
+
+def test_a_login_of_the_program_has_a_source_for_the_log():
+    program, sources = Program(), []
+    program.work(1)
+    [connection] = program.factory.connections
+    program.factory.host.logins.login = lambda source, *_: succeed(sources.append(source))
+    connection.log_in("ann", b"wrong")
+    assert sources == ["this program"]

@@ -284,7 +284,7 @@ class Connection(Protocol, TimeoutMixin):
                 self.become(user)
             return user if isinstance(user, Failure) else user is not None
 
-        login = self._login = self.host.logins.login(self.address.rpartition(":")[0], name, password)
+        login = self._login = self.host.logins.login(self.address.rsplit(":", 1)[0], name, password)
         return login.addBoth(end)
 
     def become(self, user: User | None) -> None:
