@@ -911,6 +911,7 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
 def patient(monkeypatch) -> None:
     """Lets all jobs count as short, and keeps a batch, however busy this host is. Leases must be `DAY`."""
     monkeypatch.setattr(working, "PREFETCHED_S", 1000)
+    monkeypatch.setattr(working, "LEASE", DAY)
 
 
 DAY = timedelta(days=1)
@@ -1062,6 +1063,15 @@ def test_a_long_job_from_put_gets_its_whole_lease(shop: Shop, name: str, patient
         shop.mails.put("b", queue=name)
         with next(loop) as job:
             wait_until(lambda: job._lease.until(leases.TRUSTED) > 3600, "the lease is renewed")
+
+
+def test_a_worker_that_asks_for_a_longer_lease_never_gets_a_short_one(shop: Shop, name: str, patient) -> None:
+    shop.mails.put("a", queue=name)
+    with contextlib.closing(iter(shop.mails.work(name, lease=2 * DAY))) as loop:
+        with next(loop):
+            pass
+        shop.mails.put("b", queue=name)
+        assert counts(shop, name) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("how", ["half an emoji", "refused"])

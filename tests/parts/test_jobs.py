@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import heapq
 import random
@@ -15,7 +16,20 @@ import pytest
 
 from tests.support.lone_parts import seconds, spend, state_of
 from txraft import Machine
-from txraft.parts import Claimed, Coordinator, Failed, JobInfo, JobLost, Jobs, QueueFull, QueueInfo, Totals, on_failed
+from txraft.client import protocol
+from txraft.parts import (
+    Claimed,
+    Coordinator,
+    Failed,
+    JobInfo,
+    JobLost,
+    Jobs,
+    QueueFull,
+    QueueInfo,
+    Totals,
+    leases,
+    on_failed,
+)
 from txraft.typed import hooks
 from txraft.typed.calls import encode_call, encode_result, signature_of
 from txraft.typed.machine import attributes_of
@@ -487,20 +501,41 @@ def test_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> Non
     assert (jobs.jobs_of("bob"), jobs.wake_at()) == ((None, [], timedelta()), seconds(50))
     for payload in "abc":
         jobs.put(payload)
-    assert jobs.jobs_of("bob") == (0, [(Claimed(1, 1, "a", 1), 10)], seconds(2))
+    assert jobs.jobs_of("bob") == (0, [(Claimed(1, 1, "a", 1), 10)], seconds(10))
     assert jobs.jobs_of("ann") == (0, [(Claimed(2, 2, "b", 1), 10)], seconds(1))
     assert jobs.renew(1, 1)
     spend(jobs, 29)
     assert held_by(jobs, "bob") == ["a"]
 
 
-def test_a_dead_idle_worker_holds_one_job_for_two_seconds_and_costs_it_no_attempt() -> None:
+def test_a_dead_idle_worker_holds_one_job_for_ten_seconds_and_costs_it_no_attempt() -> None:
     jobs = Jobs()
     jobs.claim_next("dead", timedelta(days=1), is_watching=True)
     jobs.put("a", attempts=1)
-    spend(jobs, 2)
+    spend(jobs, 10)
     jobs.put("b")
     assert (held_by(jobs, "dead"), jobs.claim("ann")) == ([], Claimed(1, 2, "a", 1))
+
+
+def test_a_live_worker_keeps_a_job_from_put_while_its_client_gives_up_a_silent_leader() -> None:
+    jobs = Jobs()
+    jobs.claim_next("w", is_watching=True)
+    jobs.put("a")
+    spend(jobs, leases.RENEWED * jobs.wake_at().total_seconds() + protocol.CHECK_S + protocol.SILENCE_S)
+    assert jobs.renew(1, 1)
+
+
+@pytest.mark.parametrize("name", ["claim", "finish_and_claim", "job_of"])
+def test_a_subclass_that_decides_who_gets_a_job_is_never_bypassed(name: str) -> None:
+    """The worker may have an earlier class, as after a deployment."""
+    inherited = getattr(Jobs, name)
+    jobs = type("Own", (Jobs,), {name: functools.wraps(inherited)(lambda *all: inherited(*all))})()
+    jobs.claim_next("w", is_watching=True)
+    for payload in "abc":
+        jobs.put(payload)
+    assert held_by(jobs, "w") == []
+    jobs.claim_next("w", count=3)
+    assert held_by(jobs, "w") == ["a"]
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import pathlib
 import re
 import signal
@@ -160,7 +161,7 @@ def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tm
 @pytest.mark.soak
 def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Site) -> None:
     site.servers[2].start(site.stack)
-    mails, worker = site.shop.mails, site.run(BATCH_WORKER.replace("seconds=3", "days=1"))
+    mails, worker = site.shop.mails, site.run(BATCH_WORKER.replace("seconds=3", "seconds=30"))
     mails.put("first")
     wait_until(lambda: mails.totals().finished, "the worker is idle after a short job")
     worker.kill()
@@ -169,6 +170,32 @@ def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Sit
     assert [each.state for each in mails.listing()] == ["running"]
     site.run(BATCH_WORKER)
     wait_until(lambda: mails.totals().finished == 2, "another worker has done the job")
+
+
+FREEZING_WORKER = """
+import os
+for job in shop.mails.work():
+    with job:
+        print("job", job.payload)
+        if job.payload.isdigit():
+            os.kill(int(job.payload), signal.SIGSTOP)
+"""
+
+
+@pytest.mark.soak
+def test_a_job_from_put_runs_once_although_the_leader_falls_silent(site: Site, tmp_path: pathlib.Path) -> None:
+    def leads(server) -> bool:
+        return re.findall(r"(\w+) in term \d+, leader", (server.directory / "output").read_text())[-1:] == ["leader"]
+
+    site.servers[2].start(site.stack)
+    site.run(FREEZING_WORKER)
+    site.shop.mails.put("first")
+    wait_until(lambda: site.shop.mails.totals().finished, "the worker is idle")
+    pid = next(filter(leads, site.servers)).process.pid
+    site.stack.callback(os.kill, pid, signal.SIGCONT)
+    site.shop.mails.put(str(pid))
+    wait_until(lambda: site.shop.mails.totals().finished == 2, "the job is done")
+    assert begun(tmp_path) == ["first", str(pid)]
 
 
 EMBEDDED = """

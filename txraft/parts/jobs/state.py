@@ -19,7 +19,7 @@ that starts it for an idle worker. Each job has its own lease and token, also in
 
 The `records` can't change. So what revision 2 adds is in attributes of its own. They stay empty while revision 1 is
 active. See `txraft.typed.revisions`, also for the names with two underscores. A subclass may override a public method,
-so each keeps its callers. If it overrides how jobs are claimed, its workers ask for one job at a time.
+so each keeps its callers. If it overrides how jobs are claimed, each job goes through that method.
 
 Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
 """
@@ -85,8 +85,12 @@ ROLL_CALL = timedelta(seconds=10)
 MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
 """How many bytes of payloads `jobs_of` returns at most."""
-FIRST_LEASE = timedelta(seconds=2)
-"""The lease of a job that `put` starts. So long can a dead idle worker hold it."""
+FIRST_LEASE = timedelta(seconds=10)
+"""
+The lease of a job that `put` starts. So long can a dead idle worker hold it.
+
+A live worker renews it after a third, and its client may then need 6 s to give up a leader that has fallen silent.
+"""
 
 CANCELLED_SHARE = 8
 """A heap is rebuilt when more than one in so many of its jobs are cancelled."""
@@ -257,7 +261,8 @@ class Jobs(Machine, Generic[T]):
 
         The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
 
-        :param lease: how long a job stays with this worker after it has died.
+        :param lease: how long a job stays with this worker after it has died. Up to the default, a job that an idle
+            worker gets from `put` begins with at most 10 s.
         :param batch: while jobs are short, claim and finish up to so many in one entry. That is much quicker, but a
             worker that dies may have done so many without reporting them, and they run again.
         """
@@ -377,7 +382,7 @@ class Jobs(Machine, Generic[T]):
         :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
         """
         require_number("count", count, 1, MAX_BATCH)
-        if self._txraft_revision < 2:
+        if self._txraft_revision < 2 or self.__has_own_claims():
             count, is_watching = 1, False
         refused = []
         if len(done) > 1:
@@ -653,6 +658,11 @@ class Jobs(Machine, Generic[T]):
 
     def _is_valid(self, job_id: int, token: int) -> bool:
         return job_id in self._runs and self._runs[job_id].token == token
+
+    def __has_own_claims(self) -> bool:
+        """Return whether a subclass decides who gets a job, such as to limit how many run. Nothing may bypass that."""
+        own = type(self)
+        return (own.claim, own.finish_and_claim, own.job_of) != (Jobs.claim, Jobs.finish_and_claim, Jobs.job_of)
 
     def __job_id_of(self, worker: str) -> int | None:
         """Return the first job of a worker that no command has completed."""

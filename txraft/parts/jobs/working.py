@@ -18,7 +18,7 @@ from typing import Any, Generic, Literal, Self, TypeVar
 from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
-from txraft.parts.arguments import MAX_ERROR, ZERO
+from txraft.parts.arguments import LEASE, MAX_ERROR, ZERO
 from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of
 from txraft.parts.jobs.records import Claimed
 from txraft.parts.jobs.state import FIRST_LEASE, Jobs
@@ -177,7 +177,8 @@ class _Loop(Generic[T]):
     The finish of a `Batch` also prefetches the next one. The client's `Keeper` renews the lease of the current job.
 
     While its jobs are short, an idle loop lets `put` start the next one, with a short first lease. Its watch delivers
-    that job. A loop with long jobs would gain little, and could lose the job if that blocks the keeper's thread.
+    that job. A loop with long jobs would gain little, and could lose the job if that blocks the keeper's thread. So
+    could one that has asked for more than the usual lease.
 
     :ivar remote: for the program's thread or event loop.
     """
@@ -360,7 +361,7 @@ class _Loop(Generic[T]):
         """Report the jobs that are done, and return new ones."""
         fitting = 0 if self._has_own_claims else SHORT * self._patience_s / max(self._pace_s, 1e-9)
         count = max(1, int(min(self._worker._batch_size, GROWTH * self._ended, fitting)))
-        self._is_watching = fitting >= 1 and not self.remote._ends_idle_workers
+        self._is_watching = fitting >= 1 and self._duration <= LEASE and not self.remote._ends_idle_workers
         jobs = await self._claim_up_to(count)
         if self._held and not jobs:
             asking = self.remote.call(self._jobs.jobs_of, self._batch.name, self._queue, count)
