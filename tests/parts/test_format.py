@@ -129,7 +129,7 @@ def new_in_revision_2() -> list[bytes | int]:
         call(mails.put, Mail("started"), queue="watched"),
         *(call(mails.put, Mail(to), queue="batch") for to in "abcd"),
         *(call(mails.claim_next, worker, seconds(5), "batch", count=2) for worker in ("s", "t")),
-        call(mails.report, "t", keep=37),
+        call(mails._txraft_report, "t", keep=37),
         TypedStateMachine(Frozen).floor_entry("restored"),
     ]
 

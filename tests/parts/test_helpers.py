@@ -947,8 +947,8 @@ def test_each_client_works_in_batches_and_reports_them_when_it_stops(run, shop, 
     run(work)
     assert (seen, counts(shop, name), len(records)) == ([*range(seen[0], seen[0] + 13)], (2, 0, 1), 1)
     # Batches of 1, 4, 6 and 4 jobs.
-    assert [each for each in calls if each != "jobs_of"] == [
-        *("claim_next", "claim_next", "fail", "claim_next", "claim_next", "report", "leave")
+    assert [each for each in calls if each != "_txraft_jobs_of"] == [
+        *("claim_next", "claim_next", "fail", "claim_next", "claim_next", "_txraft_report", "leave")
     ]
 
 

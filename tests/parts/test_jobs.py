@@ -402,14 +402,18 @@ def with_jobs(payloads: Iterable[object], **options: object) -> Jobs:
 
 def held_by(jobs: Jobs, worker: str) -> list[object]:
     jobs.check()
-    return [job.payload for job, _ in jobs.jobs_of(worker, count=1000)[1]]
+    return [job.payload for job, _ in jobs._txraft_jobs_of(worker, count=1000)[1]]
 
 
 def test_one_command_finishes_a_batch_and_claims_the_next_one() -> None:
     jobs = with_jobs("abcde", attempts=2)
     jobs.put("later", delay=seconds(1))
     assert jobs.claim_next("w", count=3) == ([], 3, 2, None, timedelta())
-    assert jobs.jobs_of("w", count=2) == (0, [(Claimed(1, 1, "a", 1), 2), (Claimed(2, 2, "b", 1), 2)], seconds(30))
+    assert jobs._txraft_jobs_of("w", count=2) == (
+        0,
+        [(Claimed(1, 1, "a", 1), 2), (Claimed(2, 2, "b", 1), 2)],
+        seconds(30),
+    )
     done = (1, 1), (2, 2), (3, 3)
     assert (jobs.claim_next("w", done=done, count=3)[:2], held_by(jobs, "w")) == (([], 2), ["d", "e"])
     assert (jobs.totals().finished, jobs.wake_at()) == (3, seconds(1))
@@ -455,7 +459,7 @@ def test_a_batch_ends_before_a_job_that_must_run_alone() -> None:
 def test_a_report_finishes_some_jobs_keeps_one_and_gives_the_others_back() -> None:
     jobs = with_jobs("abcd", attempts=1)
     jobs.claim_next("w", count=4)
-    assert [jobs.report("w", ((1, 1),), keep=2) for _ in range(2)] == [[], [1]]
+    assert [jobs._txraft_report("w", ((1, 1),), keep=2) for _ in range(2)] == [[], [1]]
     assert held_by(jobs, "w") == ["b"]
     assert [(each.payload, each.attempt) for each in jobs.listing(state="waiting")] == [("c", 0), ("d", 0)]
 
@@ -498,11 +502,11 @@ def test_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> Non
     jobs = Jobs()
     jobs.claim_next("ann", seconds(1), is_watching=True)
     jobs.claim_next("bob", is_watching=True)
-    assert (jobs.jobs_of("bob"), jobs.wake_at()) == ((None, [], timedelta()), seconds(50))
+    assert (jobs._txraft_jobs_of("bob"), jobs.wake_at()) == ((None, [], timedelta()), seconds(50))
     for payload in "abc":
         jobs.put(payload)
-    assert jobs.jobs_of("bob") == (0, [(Claimed(1, 1, "a", 1), 10)], seconds(10))
-    assert jobs.jobs_of("ann") == (0, [(Claimed(2, 2, "b", 1), 10)], seconds(1))
+    assert jobs._txraft_jobs_of("bob") == (0, [(Claimed(1, 1, "a", 1), 10)], seconds(10))
+    assert jobs._txraft_jobs_of("ann") == (0, [(Claimed(2, 2, "b", 1), 10)], seconds(1))
     assert jobs.renew(1, 1)
     spend(jobs, 29)
     assert held_by(jobs, "bob") == ["a"]
@@ -721,7 +725,7 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
         *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 2))] * 7,
         *[lambda: jobs.claim(worker, seconds(2), queue)] * 3,
         *[lambda: jobs.claim_next(worker, seconds(2), queue, done, rng.choice([1, 3]), rng.random() < 0.8)] * 3,
-        lambda: jobs.report(worker, done, rng.choice([None, job_id])),
+        lambda: jobs._txraft_report(worker, done, rng.choice([None, job_id])),
         *[lambda: jobs.fail(job_id, token, "oops")] * 2,
         lambda: rng.choice([jobs.finish, jobs.renew, jobs.complete])(job_id, token),
         lambda: jobs.leave(worker, queue, rng.choice([None, "unreadable"])),

@@ -80,7 +80,7 @@ class Audited(Machine):
         self._note_jobs_of(worker)
 
     def _note_jobs_of(self, worker: str) -> None:
-        found: list[tuple[Claimed[int], int]] = self.jobs.jobs_of(worker, "", 3)[1]
+        found: list[tuple[Claimed[int], int]] = self.jobs._txraft_jobs_of(worker, "", 3)[1]
         for job, _ in found:
             assert job.id in self.unfinished, f"job {job.id} runs after its finish"
             token, end = self.promised.get(job.id, (0, timedelta()))
@@ -90,9 +90,11 @@ class Audited(Machine):
 
     def report(self, number: int) -> None:
         """Finish a worker's first job, keep its second one, and give back the third."""
-        held = [(job.id, job.token) for job, _ in self.jobs.jobs_of(str(number % 3), "", 3)[1]]
+        held = [(job.id, job.token) for job, _ in self.jobs._txraft_jobs_of(str(number % 3), "", 3)[1]]
         if len(held) > 1:
-            assert not self.jobs.report(str(number % 3), (held[0],), keep=held[1][0]), f"job {held[0][0]} was refused"
+            assert not self.jobs._txraft_report(str(number % 3), (held[0],), keep=held[1][0]), (
+                f"job {held[0][0]} was refused"
+            )
             self.unfinished.remove(held[0][0])
             self.finished += 1
             for job_id, _ in (held[0], *held[2:]):

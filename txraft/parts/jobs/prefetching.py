@@ -106,7 +106,7 @@ class Batch(Generic[T]):
         """Return the command that reports `done` without a claim, or None if nothing is done."""
         done = self.done()
         if len(done) > 1:
-            return self._jobs.report, self.name, done
+            return self._jobs._txraft_report, self.name, done
         return (self._jobs.finish, *done[0]) if done else None
 
     def confirm(self, refused: Iterable[int] = ()) -> None:
@@ -153,7 +153,11 @@ class Batch(Generic[T]):
             self.name, done, self._done = new_name, tuple(self._done), []
             self._reported, self._is_reported_once = done, True
             is_plain = not done and self._current is None
-            call = (self._jobs.leave, name, self._queue) if is_plain else (self._jobs.report, name, done, self._current)
+            call = (
+                (self._jobs.leave, name, self._queue)
+                if is_plain
+                else (self._jobs._txraft_report, name, done, self._current)
+            )
         self._send(call, done, leases.clock() + self._lease.total_seconds())
         return call
 

@@ -84,7 +84,7 @@ ROLL_CALL = timedelta(seconds=10)
 
 MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
-"""How many bytes of payloads `jobs_of` returns at most."""
+"""How many bytes of payloads `_txraft_jobs_of` returns at most."""
 FIRST_LEASE = timedelta(seconds=10)
 """
 The lease of a job that `put` starts. So long can a dead idle worker hold it.
@@ -110,7 +110,7 @@ class Jobs(Machine, Generic[T]):
     """
 
     _txraft_revision = 2
-    _txraft_added = "cancel", "claim_next", "complete", "jobs_of", "listing", "migrate_from", "report"
+    _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
 
     max_jobs: int | None = None
     max_failed: int = 10_000
@@ -375,10 +375,10 @@ class Jobs(Machine, Generic[T]):
         Finish jobs, and claim up to `count`, including those that the worker still has. `work` does this for you.
 
         Return the ids whose finish was refused, how many jobs the worker has, how many attempts the first one has in
-        all, that job, and `elapsed`. The jobs of a batch are prefetched, and only `jobs_of` returns them.
+        all, that job, and `elapsed`. The job is None if there are several, which are prefetched.
 
         :param done: the id and the token of each job to finish.
-        :param is_watching: if no job is due, the worker watches `jobs_of`. So `put` may start one for it.
+        :param is_watching: if no job is due, `put` may start one for the worker, with a short lease.
         :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
         """
         require_number("count", count, 1, MAX_BATCH)
@@ -403,7 +403,7 @@ class Jobs(Machine, Generic[T]):
         return refused, held, self._jobs[claimed.id].attempts, claimed if is_included else None, self.elapsed
 
     @query
-    def jobs_of(
+    def _txraft_jobs_of(
         self, worker: str, queue: str = "", count: int = 1
     ) -> tuple[int | None, list[tuple[Claimed[T], int]], timedelta]:
         """
@@ -412,7 +412,7 @@ class Jobs(Machine, Generic[T]):
         There are up to `count` jobs, each with its limit of attempts.
 
         The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. `claim` and
-        `job_of` give such a job when it comes first. `work` does this for you.
+        `job_of` give such a job when it comes first.
         """
         require_number("count", count, 1, MAX_BATCH)
         found, ends, left = [], [], MAX_DELIVERY_BYTES
@@ -425,9 +425,9 @@ class Jobs(Machine, Generic[T]):
         return self.turn(worker, queue), found, min(ends, default=ZERO)
 
     @command
-    def report(self, worker: str, done: tuple[tuple[int, int], ...] = (), keep: int | None = None) -> list[int]:
+    def _txraft_report(self, worker: str, done: tuple[tuple[int, int], ...] = (), keep: int | None = None) -> list[int]:
         """
-        End a batch early: finish jobs as `claim_next` does, and give the others back. `work` does this for you.
+        End a batch early: finish jobs as `claim_next` does, and give the others back.
 
         Return the ids whose finish was refused.
 

@@ -25,7 +25,6 @@ from txraft.parts.jobs.state import FIRST_LEASE, Jobs
 from txraft.parts.jobs.stopping import Cause, Orders
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
-from txraft.typed.parts import original
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -195,7 +194,6 @@ class _Loop(Generic[T]):
         self._job: Job[T] | None = None
         self._batch = Batch(self._jobs, self._queue, self._duration, self._keeper)
         self._patience_s = min(PREFETCHED_S, RENEWED * self._duration.total_seconds())
-        self._has_own_claims = not _has_txrafts_claims(self._jobs)
         # The last claim: when it was sent, the cluster's time in its answer, and how many jobs the loop then had.
         self._asked, self._elapsed, self._held = 0.0, ZERO, 0
         # When the program got the first of the latest jobs, how many it has ended, and their mean duration.
@@ -316,7 +314,7 @@ class _Loop(Generic[T]):
         arguments = self._batch.name, self._queue
         if not self._is_watching:
             return await remote.wait(is_wanted, self._jobs.turn, *arguments), []
-        waiting = remote.wait(lambda answer: is_wanted(answer[0]), self._jobs.jobs_of, *arguments, 1)
+        waiting = remote.wait(lambda answer: is_wanted(answer[0]), self._jobs._txraft_jobs_of, *arguments, 1)
         return await self._deliver(waiting, 1, min(self._duration, FIRST_LEASE))
 
     async def _deliver(
@@ -325,7 +323,7 @@ class _Loop(Generic[T]):
         count: int,
         lease: timedelta,
     ) -> tuple[int | None, list[Job[T]]]:
-        """Return the turn and the jobs from an answer of `Jobs.jobs_of`. There are none if a payload spoils it."""
+        """Return the turn and the jobs from an answer of `_txraft_jobs_of`. There are none if a payload spoils it."""
         try:
             ahead, found, end = await asking
         except Exception as error:
@@ -338,13 +336,13 @@ class _Loop(Generic[T]):
         return ahead, [Job(self, each, Lease(self._duration, began, lease), attempts) for each, attempts in found]
 
     async def _is_of_payloads(self, error: Exception, count: int) -> bool:
-        """Return whether `Jobs.jobs_of` fails again. An error that comes once is the program's, as from a signal."""
+        """Return whether the query fails again. An error that comes once is the program's, as from a signal."""
         if isinstance(error, UpgradePending | AnswerNotKept | CommandFailed | TypeError):
             return True
         if isinstance(error, TimeoutError) or not self._may_be_of_payload(error):
             return False
         try:
-            await self.remote.within(GOODBYE_S).call(self._jobs.jobs_of, self._batch.name, self._queue, count)
+            await self.remote.within(GOODBYE_S).call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
         except Exception as again:
             return type(again) is type(error)
         return False
@@ -359,12 +357,12 @@ class _Loop(Generic[T]):
 
     async def _claim(self) -> list[Job[T]]:
         """Report the jobs that are done, and return new ones."""
-        fitting = 0 if self._has_own_claims else SHORT * self._patience_s / max(self._pace_s, 1e-9)
+        fitting = SHORT * self._patience_s / max(self._pace_s, 1e-9)
         count = max(1, int(min(self._worker._batch_size, GROWTH * self._ended, fitting)))
         self._is_watching = fitting >= 1 and self._duration <= LEASE and not self.remote._ends_idle_workers
         jobs = await self._claim_up_to(count)
         if self._held and not jobs:
-            asking = self.remote.call(self._jobs.jobs_of, self._batch.name, self._queue, count)
+            asking = self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
             # A claim of one job finds out what is wrong with its payload.
             jobs = (await self._deliver(asking, count, self._duration))[1] or await self._claim_up_to(1)
         return jobs
@@ -652,15 +650,6 @@ def _has_claim_next(jobs: Any) -> bool:
     """Return False if a subclass has used this name for something else."""
     method = getattr(getattr(jobs, "claim_next", None), "method", None)
     return method is not None and "with_payload" in inspect.signature(method).parameters
-
-
-def _has_txrafts_claims(jobs: Any) -> bool:
-    """Return False if a subclass decides who gets a job, such as to limit how many run. Batches would bypass that."""
-    for name in ("claim", "claim_next", "finish_and_claim", "job_of", "jobs_of", "report"):
-        method = getattr(getattr(jobs, name, None), "method", None)
-        if method is None or original(method) is not getattr(Jobs, name):
-            return False
-    return True
 
 
 def _text_of(error: BaseException) -> str:
