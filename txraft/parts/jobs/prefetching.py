@@ -152,12 +152,9 @@ class Batch(Generic[T]):
             name = self._old_name = self.name
             self.name, done, self._done = new_name, tuple(self._done), []
             self._reported, self._is_reported_once = done, True
-            is_plain = not done and self._current is None
-            call = (
-                (self._jobs.leave, name, self._queue)
-                if is_plain
-                else (self._jobs._txraft_report, name, done, self._current)
-            )
+            call: Call = self._jobs._txraft_report, name, done, self._current
+            if not done and self._current is None:
+                call = self._jobs.leave, name, self._queue
         self._send(call, done, leases.clock() + self._lease.total_seconds())
         return call
 
