@@ -73,6 +73,34 @@ def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_c
     assert common_state(world, unguarded).sales[2].amount == 30
 
 
+def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_dropped_its_fields():
+    world = up_to_the_last_stop(unguarded, 1)
+    world.sell(30)
+    world.start("s3", listing)
+    world.wait(lambda: world.is_ready("s3"))
+    leader = world.cluster.elect()
+    leader.replicas.send_state(leader.raft, ["s3"])
+    world.run(5)
+    taken = []
+    world.node("s3").take_snapshot().addCallback(taken.append)
+    world.wait(lambda: taken)
+    world.deploy("s3", unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 30
+
+
+def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas():
+    world = up_to_the_last_stop(unguarded, 1)
+    world.sell(30)
+    world.start("s3", listing)
+    world.wait(lambda: world.is_ready("s3"))
+    for name in ("s1", "s2"):
+        world.deploy(name, listing)
+    world.check(listing)
+    for name in world.ids:
+        world.deploy(name, unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 0
+
+
 def test_new_fields_with_their_defaults_need_no_snapshot_and_no_warning():
     world = up_to_the_last_stop(unguarded, 1)
     assert snapshots_received(world) == 0

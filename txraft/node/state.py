@@ -104,6 +104,11 @@ class State:
         """The machine and the sessions have got the state of this snapshot."""
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
         self.confirm()
+        is_active = self._comparisons.code is not None and not self.is_foreign
+        if is_active and self.additions is not None and self.additions.lacked_fields:
+            # This code may have filled them before the old class wrote the snapshot.
+            self.doubt_index = self.origin
+            self._note_code()
 
     def _note_code(self) -> None:
         own, active = getattr(self.machine, "code", None), self._comparisons.code

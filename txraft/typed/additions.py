@@ -7,6 +7,8 @@ what it has written depends on that entry. This must never become part of the cl
 - A new attribute or part is in no snapshot. So it gets its initial value again after each command.
 - A new field is in snapshots, but in no digest. So a digest can't confirm a state whose new fields may have left their
   defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
+- The old class drops new fields. So once the new code is active, a snapshot that the old one has written confirms
+  nothing either (`State.restored`).
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ class Additions:
     One replica's additions.
 
     :ivar fills_fields: whether the last digest of this process has left out a field that may not have its default.
+    :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
     :ivar is_protected: see `protect`.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
     """
@@ -48,7 +51,7 @@ class Additions:
     _log = Logger()
 
     def __init__(self) -> None:
-        self.fills_fields = False
+        self.fills_fields = self.lacked_fields = False
         self.early_write = ""
         self._added: Sequence[Added] = ()
         self.is_protected = False

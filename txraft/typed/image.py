@@ -418,11 +418,13 @@ class Reader:
     Makes a state from chunks, one chunk at a time.
 
     :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
+    :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
     """
 
     def __init__(self, image: Image, is_upgrade: bool = False) -> None:
         self._image = image
         self._is_upgrade = is_upgrade
+        self.has_added_fields = False
         self._data = bytearray()
         self._state: dict[str, Any] | None = None
         self._objects: list[Any] = []  # The mutable ones, by number.
@@ -591,6 +593,7 @@ class Reader:
             about.unset(records, name)
         for name in added:
             about.set_default(records, name)
+            self.has_added_fields = True
         if about.has_post_init and (has_lost or added or self._is_upgrade):
             self._incomplete.append((about, records, kept))
         return records

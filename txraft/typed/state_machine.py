@@ -836,6 +836,8 @@ class _Restoring:
         replica.machine._position = head.index, head.time_ms, head.elapsed_ms
         replica.switching.restore(head.switches)
         replica.floor = head.floor
+        is_later = any(replica._own[path].version > version for path, version in replica.versions().items())
+        replica.txraft_additions.lacked_fields = is_later and self._reader is not None and self._reader.has_added_fields
 
 
 def is_typed_snapshot(first_chunk: bytes) -> bool:
