@@ -69,6 +69,8 @@ def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_c
     world.start("s3", listing)
     world.wait(lambda: world.is_ready("s3"))
     world.run(3)
+    # Its digest is equal, but only because the others' digests leave the filled field out.
+    assert world.node("s3")._server.is_unconfirmed
     world.deploy("s3", unguarded)
     assert common_state(world, unguarded).sales[2].amount == 30
 
