@@ -36,7 +36,7 @@ from tests.support.kv import resp
 
 LONE_REQUESTS = 20
 PORTS = ("txraft.frontend", "txraft.kv.server", "txraft.typed.port")
-CLIENT = ("txraft.client", "txraft.typed.calls")
+CLIENT = ("txraft.client", "txraft.typed.calls.methods")
 
 
 @contextlib.contextmanager

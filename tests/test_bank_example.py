@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import ROOT
 from txraft.config.plugins import find_state_machine
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 
 
 def test_deposits_are_replicated_and_a_refused_one_is_an_exception(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from txraft import Machine, command, errors
-from txraft.typed.calls import decode_outcome, encode_error
+from txraft.typed.calls.methods import decode_outcome, encode_error
 
 KINDS = [kind for _, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, errors.TxraftError)]
 

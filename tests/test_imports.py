@@ -40,19 +40,19 @@ RULES = {
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "sessions",
-    "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.generics "
-    "typed.machine typed.narrowing typed.packs typed.parts typed.wire",
-    "typed": "core.levels errors fingerprint interfaces",
+    "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
+    "typed.model.parts typed.values.generics",
+    "typed": "compat.moved core.levels errors fingerprint interfaces",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
-    "typed.port": "errors frontend sessions.table typed.packs typed.versions typed.wire",
-    "typed.wire": "errors formats.framing",
+    "typed.port": "errors frontend sessions.table typed.calls",
+    "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.origins sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
     "parts.database.operators": "errors parts.database storage.files storage.snapshot_file typed",
-    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.arrival typed.encoding "
-    "typed.hooks typed.parts",
+    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
+    "typed.model.hooks typed.model.parts typed.values.encoding",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
     "kv.store": "errors interfaces sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
@@ -60,18 +60,19 @@ RULES = {
     "admin": "__version__ compat config config_values core errors frontend interfaces kv.options monitoring net node "
     "parts seams sessions storage testing typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
-    "admin.application": "admin.answers admin.problems admin.watching errors frontend interfaces "
+    "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
     "node.snapshots.forking parts.database typed",
-    "admin.coordination": "admin.answers admin.part_requests admin.problems admin.watching frontend interfaces parts "
-    "typed",
-    "admin.method_counts": "admin.answers interfaces",
+    "admin.operations.coordination": "admin.answers admin.operations.watching admin.part_requests admin.problems "
+    "frontend interfaces parts typed",
+    "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
-    "admin.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
-    "admin.watching": "frontend",
+    "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
+    "admin.operations.watching": "frontend",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
     "node storage typed util",
-    "server.fit": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions storage typed",
+    "server.check_config": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions "
+    "storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
@@ -113,7 +114,7 @@ def is_within(name: str, package: str) -> bool:
 
 
 def package_of(path: str) -> str:
-    """The package right below txraft that defines `path`: "typed" for txraft.typed.wire, and for txraft.Machine."""
+    """The package right below txraft that defines `path`: "typed" for txraft.typed.port, and for txraft.Machine."""
     name = path.split(".")[1]
     home = getattr(getattr(txraft, name, None), "__module__", None)
     return home.split(".")[1] if home else name
@@ -256,7 +257,7 @@ class SelfTests(SynchronousTestCase):
             ("txraft.storage.wal", "def f():\n import txraft.node", ["txraft.node"]),
             ("txraft.kv.store.scripts", "def f():\n import txraft.kv.server", ["txraft.kv.server"]),
             ("txraft.kv.server.info", "import txraft.node.diagnosis.memory", ["txraft.node.diagnosis.memory"]),
-            ("txraft.admin.coordination", "from txraft.node import RaftNode", ["txraft.node.RaftNode"]),
+            ("txraft.admin.operations.coordination", "from txraft.node import RaftNode", ["txraft.node.RaftNode"]),
             ("txraft.typed.port", "from txraft.node import Session", ["txraft.node.Session"]),
             ("txraft.storage.wal", "from txraft.core.log import Log", []),
         ]

@@ -9,10 +9,10 @@ from txraft.compat.moved import Finder
 if TYPE_CHECKING:
     from txraft.server.embedding import AsyncServer, RaftService, serve
     from txraft.typed.backups import load_backup
-    from txraft.typed.machine import Machine, before_sending, command, helper, on_leader, query
-    from txraft.typed.migration import migration
+    from txraft.typed.model.machine import Machine, before_sending, command, helper, on_leader, query
+    from txraft.typed.versions.migration import migration
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 __all__ = [
     "AsyncServer",
     "Machine",
@@ -30,15 +30,15 @@ __all__ = [
 
 _MODULES = {
     "AsyncServer": "txraft.server.embedding",
-    "Machine": "txraft.typed.machine",
+    "Machine": "txraft.typed.model.machine",
     "RaftService": "txraft.server.embedding",
-    "before_sending": "txraft.typed.machine",
-    "command": "txraft.typed.machine",
-    "helper": "txraft.typed.machine",
+    "before_sending": "txraft.typed.model.machine",
+    "command": "txraft.typed.model.machine",
+    "helper": "txraft.typed.model.machine",
     "load_backup": "txraft.typed.backups",
-    "migration": "txraft.typed.migration",
-    "on_leader": "txraft.typed.machine",
-    "query": "txraft.typed.machine",
+    "migration": "txraft.typed.versions.migration",
+    "on_leader": "txraft.typed.model.machine",
+    "query": "txraft.typed.model.machine",
     "serve": "txraft.server.embedding",
 }
 """The modules of the public names. They are imported when they are needed, because every twistd command imports us."""

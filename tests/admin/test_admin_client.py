@@ -14,9 +14,9 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from tests.support.admin_stub import Reply, SimulatedServers, StubServers, refusal
-from txraft.admin.asking import Asker, ErrorResponse
 from txraft.admin.cli import tables
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Asker, ErrorResponse
 from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, OutcomeUnknown, UserRefused
 from txraft.testing.world.cluster import Cluster

@@ -16,9 +16,9 @@ from tests.support.http import Admin, started
 from tests.support.raftctl import Terminal
 from tests.support.stored import Shop
 from txraft import Machine, command, query
-from txraft.admin import application
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
+from txraft.admin.operations import application
 from txraft.errors import ChildFailed
 from txraft.parts import Jobs
 from txraft.testing.world.cluster import Cluster

@@ -15,14 +15,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.coordinated import ESCAPES, Site
 from tests.support.http import started
 from txraft import Machine, command
-from txraft.admin import coordination
-from txraft.admin.asking import ErrorResponse
 from txraft.admin.cli import lock, raftctl
+from txraft.admin.client.asking import ErrorResponse
+from txraft.admin.operations import coordination
 from txraft.admin.problems import Unreachable
 from txraft.config.sources import from_environment
 from txraft.parts import Coordinator, Jobs, Locks
-from txraft.typed.calls import encode_call
-from txraft.typed.parts import layout_of
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.model.parts import layout_of
 
 TAKE = {"name": "a", "claim": "x", "lease_ms": 30_000, "owner": "ann"}
 

@@ -13,8 +13,8 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.sessions.users import User, UserChange
 from txraft.testing.checks.replicas import Chronicle, StateDiverged
-from txraft.typed.calls import encode_call, encode_error
-from txraft.typed.packs import encode_pack
+from txraft.typed.calls.methods import encode_call, encode_error
+from txraft.typed.calls.packs import encode_pack
 
 HASH = "scrypt$1$2$3$salt$secret"
 USER = UserChange.adding(User("ann", HASH)).encode()

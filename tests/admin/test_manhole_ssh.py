@@ -38,7 +38,7 @@ from txraft.admin.manhole.ssh import (
     read_authorized_keys,
     read_host_key,
 )
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.errors import ConfigError
 
 

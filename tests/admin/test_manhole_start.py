@@ -19,7 +19,7 @@ from tests.support.processes import ROOT, environment
 from txraft.admin.manhole.commands import Commands, User
 from txraft.admin.manhole.python_mode import PythonTerminal
 from txraft.admin.manhole.terminal import AdminTerminal
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.config.keys import KEYS
 from txraft.server.assembly import make_manholes
 from txraft.server.tap import Options

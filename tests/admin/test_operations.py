@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from txraft import errors
 from txraft.admin import problems
-from txraft.admin.operations import MAX_PAYLOAD_BYTES, Operations
+from txraft.admin.operations.operations import MAX_PAYLOAD_BYTES, Operations
 from txraft.admin.problems import KINDS, KINDS_BY_CODE, BadRequest, Kind, as_sentence, problem_of
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, SnapshotRefused, Stopped
 from txraft.interfaces import REFUSED

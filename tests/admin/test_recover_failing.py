@@ -27,8 +27,8 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
-from txraft.typed.calls import encode_call
-from txraft.typed.packs import encode_pack
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.packs import encode_pack
 from txraft.typed.state_machine import TypedStateMachine
 
 

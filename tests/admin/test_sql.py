@@ -14,11 +14,11 @@ from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database.operators import repair_entry
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import encode_call
-from txraft.typed.parts import layout_of
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.wire import Command
+from txraft.typed.model.parts import layout_of
 from txraft.typed.port import _entries
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import Command
 
 
 class Site:

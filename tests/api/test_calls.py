@@ -17,8 +17,8 @@ from txraft.api.arguments import MAX_VALUES, identity_of
 from txraft.errors import ConfigError
 from txraft.sessions.users import ChangeKind
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.description import describe_machine
-from txraft.typed.json_values import loads
+from txraft.typed.json.description import describe_machine
+from txraft.typed.json.json_values import loads
 from txraft.typed.state_machine import TypedStateMachine
 
 DEPOSIT, BALANCE, FIVE = "/call/deposit", "/call/balance?account=ann", {"account": "ann", "amount": 5}

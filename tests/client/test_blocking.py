@@ -28,8 +28,8 @@ from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.protocol import Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
-from txraft.typed.calls import encode_result, signature_of
-from txraft.typed.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
+from txraft.typed.calls.methods import encode_result, signature_of
+from txraft.typed.calls.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
 
 MAX_COMMAND_BYTES = 1000
 LONG = "x" * MAX_COMMAND_BYTES

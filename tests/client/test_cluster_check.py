@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.clients import Client
-from txraft.typed.wire import VERSION, Hello, Welcome
+from txraft.typed.calls.wire import VERSION, Hello, Welcome
 
 
 def welcome(client, cluster_id):

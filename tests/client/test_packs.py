@@ -17,10 +17,9 @@ from txraft.core.log import EntryKind
 from txraft.errors import AnswerNotKept, OutcomeUnknown, Unavailable
 from txraft.sessions.table import SessionPack, decode_entry
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import encode_call
-from txraft.typed.packs import MAX_PACK_CALLS, MAX_PACK_US, calls_in, encode_pack
-from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import (
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.packs import MAX_PACK_CALLS, MAX_PACK_US, calls_in, encode_pack
+from txraft.typed.calls.wire import (
     MAX_PENDING,
     Command,
     Costs,
@@ -34,6 +33,7 @@ from txraft.typed.wire import (
     Welcome,
     encode,
 )
+from txraft.typed.state_machine import TypedStateMachine
 
 
 class Ledger(Machine):

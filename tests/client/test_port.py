@@ -32,8 +32,7 @@ from txraft.node import Session
 from txraft.node.diagnosis.meters import Meters
 from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
 from txraft.typed import port
-from txraft.typed.port import HELLO_S, listen
-from txraft.typed.wire import (
+from txraft.typed.calls.wire import (
     MAX_PENDING,
     MAX_WATCHES,
     VERSION,
@@ -56,6 +55,7 @@ from txraft.typed.wire import (
     encode,
     encode_all,
 )
+from txraft.typed.port import HELLO_S, listen
 
 SESSION = "7-0000abcd"
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.clients import Client
 from txraft.client.protocol import CHECK_S, CONNECT_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
-from txraft.typed.wire import (
+from txraft.typed.calls.wire import (
     MAX_PENDING,
     VERSION,
     Forget,

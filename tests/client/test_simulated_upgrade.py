@@ -17,7 +17,7 @@ from txraft.core.leader import Leader
 from txraft.errors import UpgradePending
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 

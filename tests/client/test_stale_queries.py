@@ -21,10 +21,10 @@ from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.wire import VERSION, Hello, Query, StaleQuery, Welcome
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import VERSION, Hello, Query, StaleQuery, Welcome
 
 BALANCE = stale(Bank.balance)
 SECRET = "correct horse"

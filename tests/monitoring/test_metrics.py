@@ -13,9 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.http import Admin
 from tests.support.watched import Watched
-from txraft.admin.coordination import Coordination
 from txraft.admin.http.service import AdminSite, MetricsResource
-from txraft.admin.method_counts import MethodCounts
+from txraft.admin.operations.coordination import Coordination
+from txraft.admin.operations.method_counts import MethodCounts
 from txraft.monitoring.metrics import Metrics
 from txraft.parts import Coordinator
 from txraft.typed.state_machine import TypedStateMachine

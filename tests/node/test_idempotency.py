@@ -22,7 +22,7 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.simulation import Options, Simulation
 from txraft.testing.workloads.registers import RegisterClients, RegisterMachine
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.seeds import seeds
 from tests.support.watched import Watched
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
 from txraft.core.messages import AppendEntriesResponse, TimeoutNow
 from txraft.node import leadership

@@ -22,9 +22,9 @@ from txraft.monitoring.monitor import Monitor
 from txraft.node.deployments import migrations
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.switching import SWITCH
 
 OLD, NEW = bank_v1.Bank, bank.Bank
 

@@ -9,7 +9,7 @@ from tests.support.tills import capped
 from txraft.core.change import Change
 from txraft.errors import Overloaded, Quarantined, Stopped
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 BALANCE = encode_call(Bank.balance, ("ann",), {})

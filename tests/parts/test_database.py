@@ -27,10 +27,10 @@ from txraft.fingerprint import code_of
 from txraft.parts import ConstraintError, Database, DatabaseError, InvalidStatement, Jobs, Locks, on_failed
 from txraft.parts.database import operators, pages, store
 from txraft.testing import pass_time
-from txraft.typed.calls import encode_call, wrap
+from txraft.typed.calls.methods import encode_call, wrap
+from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.stores import fingerprinted
 
 LAST = 2**63 - 1
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
@@ -635,7 +635,9 @@ def test_only_an_object_of_the_machine_needs_apsw():
     program = (
         "import sys; sys.modules['apsw'] = None\nimport txraft.parts.database.operators, tests.support.stored as s\n"
     )
-    program += "from txraft.typed.calls import encode_call\nprint(encode_call(s.Shop.mails.put, ('x',), {})); s.Shop()"
+    program += (
+        "from txraft.typed.calls.methods import encode_call\nprint(encode_call(s.Shop.mails.put, ('x',), {})); s.Shop()"
+    )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "mails.put" in done.stdout
     assert done.stderr.endswith("a Database needs apsw: pip install 'txraft[sql]'\n")

@@ -9,7 +9,7 @@ from twisted.logger import capturedLogs
 from tests.support.seeds import seeds
 from txraft import Machine, command
 from txraft.parts import Database, Jobs, Locks, Schedule, on_failed
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 SECOND = timedelta(seconds=1)

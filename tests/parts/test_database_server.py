@@ -21,7 +21,7 @@ from txraft.node.state import State
 from txraft.parts import Locks
 from txraft.parts.database.pages import PAGE_BYTES
 from txraft.server.machine_files import HoldingForker, MachineFiles
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 ORDER = encode_call(Shop.order, ("ann", 1), {})

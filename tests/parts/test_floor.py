@@ -15,10 +15,10 @@ from txraft.core.levels import Level
 from txraft.parts import Coordinator, LockLost, Locks
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
-from txraft.typed.floor import MAX_FLOOR
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine, require_fit
+from txraft.typed.versions.token_floor import MAX_FLOOR
 
 HOUR = timedelta(hours=1)
 NOW_MS = 1_700_000_000_000
@@ -143,7 +143,7 @@ def test_new_members_get_no_vote_before_the_floor_is_in_the_log(old: Cluster, mo
     new = recovered(old, ("s1", "s2", "s3"))
     with monkeypatch.context() as patch:
         # Like a long replay.
-        patch.setattr("txraft.node.rebirth.Rebirth.propose", lambda *_: None)
+        patch.setattr("txraft.node.token_floor.TokenFloor.propose", lambda *_: None)
         new.start()
         new.run(2)
         assert new.node("s1").raft.membership.voters == ("s1",)

@@ -19,8 +19,8 @@ import pytest
 from tests.support.lone_parts import seconds
 from txraft import Machine, command
 from txraft.parts import Failed, Jobs, Locks, Schedule, on_failed
-from txraft.typed.calls import encode_call
-from txraft.typed.parts import parts_in
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.model.parts import parts_in
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 

@@ -30,10 +30,10 @@ from txraft.parts import (
     leases,
     on_failed,
 )
-from txraft.typed import hooks
-from txraft.typed.calls import encode_call, encode_result, signature_of
-from txraft.typed.machine import attributes_of
-from txraft.typed.transactions import Undo
+from txraft.typed.calls.methods import encode_call, encode_result, signature_of
+from txraft.typed.model import hooks
+from txraft.typed.model.machine import attributes_of
+from txraft.typed.model.transactions import Undo
 
 
 def run(jobs: Jobs, error: str | None = None, queue: str = "") -> object:

@@ -12,7 +12,7 @@ from txraft.client import Remote
 from txraft.client.remote import part_for
 from txraft.errors import Unavailable
 from txraft.parts import Locks, leases
-from txraft.typed.calls import encode_result, signature_of
+from txraft.typed.calls.methods import encode_result, signature_of
 
 
 class Timer:

@@ -13,9 +13,9 @@ import pytest
 from tests.support.lone_parts import seconds
 from txraft.parts import Locks, Schedule
 from txraft.testing import pass_time
-from txraft.typed.machine import OF_ENTRY, attributes_of
-from txraft.typed.parts import parts_in
-from txraft.typed.transactions import Undo
+from txraft.typed.model.machine import OF_ENTRY, attributes_of
+from txraft.typed.model.parts import parts_in
+from txraft.typed.model.transactions import Undo
 
 
 def use_locks(locks: Locks, rng: random.Random) -> None:

@@ -15,7 +15,7 @@ from txraft.errors import UpgradePending
 from txraft.parts import Schedule, Slot
 from txraft.parts.schedule import cron
 from txraft.testing import pass_time
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 
 START = datetime(2026, 1, 5, 9, 20, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -29,8 +29,8 @@ from txraft.client import connect
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.typed import wire
-from txraft.typed.calls import encode_call
+from txraft.typed.calls import wire
+from txraft.typed.calls.methods import encode_call
 
 pytestmark = pytest.mark.process
 

@@ -15,7 +15,7 @@ from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
 from txraft.sessions import comparisons
-from txraft.typed import wire
+from txraft.typed.calls import wire
 
 FRAMES = {
     path.parent.name: {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}

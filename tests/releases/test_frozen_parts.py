@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from txraft import Machine, command, on_leader
 from txraft.config.plugins import id_of
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 

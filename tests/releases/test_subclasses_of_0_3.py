@@ -15,7 +15,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, free_port
 from tests.support.releases import check_out, server_command
 from txraft.client import connect
 from txraft.errors import UpgradePending, WrongVersion
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 

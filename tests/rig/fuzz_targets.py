@@ -25,10 +25,10 @@ from txraft.kv.store.entries import pack_max_steps
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT, Refused, parse_integer, parse_score
 from txraft.kv.store.versions import VERSION
-from txraft.typed import wire
-from txraft.typed.calls import encode_call
+from txraft.typed.calls import wire
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.prefixes import UPGRADE
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions import UPGRADE
 
 _MAX_BYTES = 1 << 20
 _LIMITS = Limits(16 << 10, 512 << 10, lambda: bytes(8))

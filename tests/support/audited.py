@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from txraft import Machine, command, query
 from txraft.parts import Claimed, Failed, JobLost, Jobs, LockLost, Locks, Schedule, on_failed
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.plugin import TypedPlugin
 
 LEASE = timedelta(seconds=0.5)

@@ -7,7 +7,7 @@ from typing import Any
 
 from txraft.client.protocol import ClientProtocol
 from txraft.formats.framing import Splitter
-from txraft.typed.wire import (
+from txraft.typed.calls.wire import (
     VERSION,
     Command,
     Hello,

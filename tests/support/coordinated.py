@@ -8,16 +8,16 @@ from twisted.internet.defer import Deferred
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
-from txraft.admin.asking import Asker
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.client_port import PortClient
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Asker
 from txraft.parts import Coordinator
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.calls.wire import digest
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.wire import digest
 
 ESCAPES = "\x1b[2J<b>\n"
 

@@ -19,7 +19,7 @@ from txraft.admin.http import FILE_TYPE
 from txraft.admin.http.api import ROUTES, document
 from txraft.admin.http.gate import Gate
 from txraft.admin.http.service import AdminResource, AdminSite
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 

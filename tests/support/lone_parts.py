@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from txraft import Machine
-from txraft.typed.machine import attributes_of
+from txraft.typed.model.machine import attributes_of
 
 
 def seconds(number: float) -> timedelta:

@@ -17,7 +17,7 @@ from txraft.admin.manhole.commands import Commands
 from txraft.admin.manhole.passwords import Gatekeeper
 from txraft.admin.manhole.telnet import TelnetConsole, TelnetFactory
 from txraft.admin.manhole.terminal import AdminTerminal
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.sessions.passwords import PasswordHash
 from txraft.testing.world.cluster import Cluster
 

@@ -9,11 +9,11 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.admin_stub import SimulatedServers, StubServers
-from txraft.admin.asking import Asker
 from txraft.admin.cli import connection
 from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Asker
 from txraft.testing.world.cluster import Cluster
 
 A, B = "a:29998", "b:29998"

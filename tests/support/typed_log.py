@@ -1,6 +1,6 @@
 """A typed machine that applies entries without a cluster."""
 
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.logger import formatEvent
 
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.monitoring.monitor import Monitor
 from txraft.monitoring.verdict import Verdict
 from txraft.testing.world.cluster import Cluster

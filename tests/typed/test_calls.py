@@ -12,8 +12,15 @@ import msgspec
 import pytest
 
 from txraft.errors import CommandFailed
-from txraft.typed.calls import decode_outcome, encode_call, encode_error, encode_result, is_command, signature_of
-from txraft.typed.machine import Machine, command, query
+from txraft.typed.calls.methods import (
+    decode_outcome,
+    encode_call,
+    encode_error,
+    encode_result,
+    is_command,
+    signature_of,
+)
+from txraft.typed.model.machine import Machine, command, query
 
 
 class Colour(enum.Enum):

@@ -12,7 +12,7 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, query
 from txraft.parts import Jobs
 from txraft.typed import counts, state_machine
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 
 
 class Bank(Machine):

@@ -5,7 +5,7 @@ from decimal import Decimal
 from txraft import Machine, command
 from txraft.errors import SessionShared
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -25,9 +25,9 @@ import msgspec
 import pytest
 
 from txraft import Machine, command
-from txraft.typed import digest as module
-from txraft.typed.calls import encode_call
-from txraft.typed.digest import METHOD, digest_of
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.snapshots import digest as module
+from txraft.typed.snapshots.digest import METHOD, digest_of
 from txraft.typed.state_machine import TypedStateMachine
 
 
@@ -197,7 +197,7 @@ def test_values_have_the_same_digest_exactly_if_they_are_equal():
 def test_a_digest_is_the_same_in_every_process_and_release(hash_seed):
     """If this digest has to change, change `METHOD`, too."""
     code = (
-        "from txraft.typed.digest import *; import uuid; words = {*'abcdefgh'};"
+        "from txraft.typed.snapshots.digest import *; import uuid; words = {*'abcdefgh'};"
         "value = [words, dict.fromkeys(words, 1.5), uuid.UUID(int=1), dt.timedelta(1), Decimal('0.1'), b'', None];"
         "print(METHOD, digest_of(value, int).hex())"
     )

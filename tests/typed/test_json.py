@@ -19,9 +19,9 @@ from txraft import Machine, before_sending, command, query
 from txraft.core.levels import Level
 from txraft.errors import UpgradePending
 from txraft.parts import Jobs, Schedule
-from txraft.typed.calls import encode_call
-from txraft.typed.description import UnknownMethod, describe_machine
-from txraft.typed.json_calls import (
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.json.description import UnknownMethod, describe_machine
+from txraft.typed.json.json_calls import (
     MethodRaised,
     WrongArguments,
     WrongResult,
@@ -30,8 +30,8 @@ from txraft.typed.json_calls import (
     result_as_json,
     show_call,
 )
-from txraft.typed.json_schemas import Schemas
-from txraft.typed.json_values import count_items, dumps, loads, pieces
+from txraft.typed.json.json_schemas import Schemas
+from txraft.typed.json.json_values import count_items, dumps, loads, pieces
 from txraft.typed.state_machine import TypedStateMachine
 
 

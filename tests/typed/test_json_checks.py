@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from txraft import Machine, before_sending, command
-from txraft.typed.description import describe_machine
-from txraft.typed.json_calls import WrongArguments, call_from_json
+from txraft.typed.json.description import describe_machine
+from txraft.typed.json.json_calls import WrongArguments, call_from_json
 from txraft.typed.state_machine import TypedStateMachine
 
 

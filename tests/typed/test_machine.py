@@ -18,9 +18,9 @@ import pytest
 from txraft import Machine, command, query
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import CommandFailed
-from txraft.typed.calls import decode_outcome, encode_call
-from txraft.typed.encoding import Codec, StateCodec
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import CHUNK_BYTES, TypedStateMachine
+from txraft.typed.values.encoding import Codec, StateCodec
 
 UNFINISHED = NotImplementedError()
 

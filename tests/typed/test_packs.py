@@ -19,11 +19,11 @@ from txraft.parts import Database
 from txraft.sessions import table
 from txraft.sessions.table import Opening, SessionCommand, SessionPack, SessionTable
 from txraft.typed import counts
-from txraft.typed.calls import decode_outcome, encode_call
-from txraft.typed.json_calls import show_call
-from txraft.typed.packs import MAX_PACK_CALLS, PACK, calls_in, encode_pack, outcomes_in
+from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in, encode_pack, outcomes_in
+from txraft.typed.calls.prefixes import FROM_LEADER, PACK
+from txraft.typed.json.json_calls import show_call
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions import FROM_LEADER
 
 
 class Dice(Machine):

@@ -21,13 +21,14 @@ from txraft.core.levels import Level
 from txraft.errors import ConfigError, UpgradePending, UserRefused, WrongVersion
 from txraft.parts import Jobs, Locks
 from txraft.testing import pass_time
-from txraft.typed import versions
-from txraft.typed.calls import decode_outcome, encode_call
-from txraft.typed.determinism import require_deterministic
-from txraft.typed.machine import EPOCH
-from txraft.typed.parts import layout_of
+from txraft.typed.calls import prefixes
+from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.lint.determinism import require_deterministic
+from txraft.typed.model.machine import EPOCH
+from txraft.typed.model.parts import layout_of
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions import schemas
 
 T = TypeVar("T")
 HOUR = timedelta(hours=1)
@@ -173,7 +174,7 @@ def test_a_subclass_of_txrafts_part_has_its_type_argument_as_the_root() -> None:
     class Mails(Jobs[Mail]):
         pass
 
-    subclass, given, plain = map(versions.schema_of, (Mails, Jobs[Mail], Jobs))
+    subclass, given, plain = map(schemas.schema_of, (Mails, Jobs[Mail], Jobs))
     # The subclass's module has more dataclasses, whose outlines are constants, too.
     assert subclass.constants.items() >= given.constants.items()
     assert msgspec.structs.replace(subclass, constants=given.constants) == given != plain
@@ -192,7 +193,7 @@ def test_a_type_variable_of_a_machine_without_parts_still_means_any() -> None:
     class Mails(Queue[Mail]):
         pass
 
-    assert versions.schema_of(Mails).methods == versions.schema_of(Queue).methods
+    assert schemas.schema_of(Mails).methods == schemas.schema_of(Queue).methods
 
 
 @dataclasses.dataclass
@@ -425,8 +426,8 @@ def test_the_leader_proposes_at_a_limited_rate_and_clients_can_not() -> None:
     first = replica.next_command(2)
     replica.advance(6, 0, 3)
     assert [replica.next_command(ms) for ms in (100, 900, 1900)] == [None, None, first]
-    assert first[:1] == versions.UPGRADE, "the port refuses such commands"
-    assert replica.apply(7, [first.removeprefix(versions.FROM_LEADER)], 0)[0][:1] == b"?"
+    assert first[:1] == prefixes.UPGRADE, "the port refuses such commands"
+    assert replica.apply(7, [first.removeprefix(prefixes.FROM_LEADER)], 0)[0][:1] == b"?"
     assert replica.machine.alarms.due == {}
     replica.apply(8, [first, first], 0)
     assert [*replica.machine.alarms.due] == ["a"]

@@ -16,8 +16,8 @@ import pytest
 from txraft import Machine, query
 from txraft.errors import ConfigError
 from txraft.parts import Coordinator, Jobs
-from txraft.typed.encoding import Codec
 from txraft.typed.plugin import TypedPlugin
+from txraft.typed.values.encoding import Codec
 
 
 class Model(pydantic.BaseModel):

@@ -8,7 +8,7 @@ from twisted.logger import capturedLogs
 
 from txraft import Machine, command, query
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from txraft.typed.transactions import Undo
+from txraft.typed.model.transactions import Undo
 
 
 @dataclass(slots=True)

@@ -29,8 +29,8 @@ from txraft.testing import MachineBroken, StateDiverged, simulate
 from txraft.testing.campaign import run_seeds
 from txraft.testing.simulation import Options
 from txraft.testing.workloads.machines import find_simulated
-from txraft.typed.calls import signature_of
-from txraft.typed.determinism import require_deterministic
+from txraft.typed.calls.methods import signature_of
+from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 
 

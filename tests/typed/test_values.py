@@ -14,8 +14,8 @@ import pytest
 from txraft import Machine, command
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import UpgradePending
-from txraft.typed.calls import MAX_RESULT_DEPTH, decode_outcome, encode_call
-from txraft.typed.narrowing import narrow
+from txraft.typed.calls.methods import MAX_RESULT_DEPTH, decode_outcome, encode_call
+from txraft.typed.calls.narrowing import narrow
 from txraft.typed.state_machine import TypedStateMachine
 
 LONG = 2**100

@@ -14,10 +14,10 @@ from twisted.logger import capturedLogs, formatEvent
 from txraft import Machine, command, query
 from txraft.errors import UpgradePending, WrongVersion
 from txraft.parts import Jobs
-from txraft.typed.calls import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.types import describe, reads
-from txraft.typed.versions import require_compatible, schema_of
+from txraft.typed.values.types import describe, reads
+from txraft.typed.versions.schemas import require_compatible, schema_of
 
 
 class Level(enum.Enum):

@@ -14,10 +14,16 @@ from msgspec import inspect as kinds
 
 from txraft.admin.problems import BadRequest
 from txraft.errors import UpgradePending
-from txraft.typed.description import MethodInfo
-from txraft.typed.json_calls import MethodRaised, WrongArguments, arguments_from_texts, call_from_json, result_as_json
-from txraft.typed.json_values import loads
-from txraft.typed.parts import full_name
+from txraft.typed.json.description import MethodInfo
+from txraft.typed.json.json_calls import (
+    MethodRaised,
+    WrongArguments,
+    arguments_from_texts,
+    call_from_json,
+    result_as_json,
+)
+from txraft.typed.json.json_values import loads
+from txraft.typed.model.parts import full_name
 
 if TYPE_CHECKING:
     # That module imports the node, which raftctl doesn't need.

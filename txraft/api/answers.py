@@ -11,10 +11,10 @@ from twisted.python.failure import Failure
 from txraft.api.connection import Exchange
 from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
-from txraft.typed.calls import decode_outcome
-from txraft.typed.description import MethodInfo
-from txraft.typed.json_calls import result_as_json
-from txraft.typed.json_values import pieces
+from txraft.typed.calls.methods import decode_outcome
+from txraft.typed.json.description import MethodInfo
+from txraft.typed.json.json_calls import result_as_json
+from txraft.typed.json.json_values import pieces
 
 LARGE_BYTES = 1024
 """A longer result becomes JSON in slices, between the server's other work."""

@@ -18,10 +18,10 @@ from msgspec import inspect as kinds
 
 from txraft.api.connection import Exchange
 from txraft.api.problems import Kind, Problem
-from txraft.typed.description import MethodInfo
-from txraft.typed.json_calls import arguments_from_texts
-from txraft.typed.json_types import DICTS, RECORDS, SETS, alternatives, is_array
-from txraft.typed.json_values import MAX_DIGITS, dumps, loads
+from txraft.typed.json.description import MethodInfo
+from txraft.typed.json.json_calls import arguments_from_texts
+from txraft.typed.json.json_types import DICTS, RECORDS, SETS, alternatives, is_array
+from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 
 MAX_VALUES = 5000
 """How many numbers, texts, arrays and objects the arguments may consist of."""

@@ -7,8 +7,8 @@ from typing import Any
 
 from txraft.api.arguments import KEY_PATTERN
 from txraft.api.problems import MEDIA_TYPE, Kind
-from txraft.typed.description import MachineInfo, MethodInfo
-from txraft.typed.json_schemas import Schemas
+from txraft.typed.json.description import MachineInfo, MethodInfo
+from txraft.typed.json.json_schemas import Schemas
 
 _Json = dict[str, Any]
 

@@ -23,10 +23,10 @@ from txraft.api.problems import Kind, Problem
 from txraft.errors import ConfigError
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
 from txraft.net.origins import is_our_name, is_same_origin
-from txraft.typed.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
-from txraft.typed.json_calls import WrongArguments, call_from_json
-from txraft.typed.json_values import dumps
-from txraft.typed.parts import layout_of
+from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
+from txraft.typed.json.json_calls import WrongArguments, call_from_json
+from txraft.typed.json.json_values import dumps
+from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
 
 MAX_CONNECTIONS = 2000

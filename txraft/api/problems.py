@@ -8,9 +8,9 @@ from collections.abc import Mapping
 
 from txraft.errors import NOTHING_DONE, AnswerNotKept, CommandTooLarge, NotAllowed, Refusal, UpgradePending
 from txraft.sessions.idempotency import KeyReused, TooManyKeys
-from txraft.typed.description import UnknownMethod
-from txraft.typed.json_calls import MethodRaised, WrongArguments, WrongResult
-from txraft.typed.json_values import dumps
+from txraft.typed.json.description import UnknownMethod
+from txraft.typed.json.json_calls import MethodRaised, WrongArguments, WrongResult
+from txraft.typed.json.json_values import dumps
 
 MEDIA_TYPE = "application/problem+json"
 

@@ -25,9 +25,9 @@ from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
 from txraft.client.remote import Caller, StandIn
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
-from txraft.typed.calls import encode_call, signature_of
-from txraft.typed.generics import class_of
-from txraft.typed.machine import name_parts
+from txraft.typed.calls.methods import encode_call, signature_of
+from txraft.typed.model.machine import name_parts
+from txraft.typed.values.generics import class_of
 
 M = TypeVar("M")
 P = ParamSpec("P")

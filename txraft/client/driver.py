@@ -12,11 +12,11 @@ from typing import Any, Protocol, cast
 
 from txraft.client.protocol import ClientProtocol, Narrow
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
-from txraft.typed.calls import decode_outcome, encode_call, signature_of
-from txraft.typed.machine import name_parts
-from txraft.typed.narrowing import narrow
-from txraft.typed.parts import layout_of, original
-from txraft.typed.wire import digest
+from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
+from txraft.typed.calls.narrowing import narrow
+from txraft.typed.calls.wire import digest
+from txraft.typed.model.machine import name_parts
+from txraft.typed.model.parts import layout_of, original
 
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
 

@@ -11,8 +11,8 @@ Only one server is connected at a time: the leader, if possible. When the connec
 leads, all calls without an outcome are sent again. Commands belong to a session, so the cluster carries out each of
 them once. See docs/sessions.md.
 
-Commands that wait together travel as a pack (`txraft.typed.packs`), once the server has sent `Costs`. Drivers don't
-notice that: each call keeps its id, its deadline and its outcome.
+Commands that wait together travel as a pack (`txraft.typed.calls.packs`), once the server has sent `Costs`. Drivers
+don't notice that: each call keeps its id, its deadline and its outcome.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from txraft.errors import (
 )
 from txraft.net.addresses import format_address, parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
-from txraft.typed import packs
-from txraft.typed.calls import name_of_call
-from txraft.typed.wire import (
+from txraft.typed.calls import packs
+from txraft.typed.calls.methods import name_of_call
+from txraft.typed.calls.wire import (
     DEFAULT_PORT,
     JOINABLE,
     MAX_JOINED_BYTES,

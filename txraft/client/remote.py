@@ -15,10 +15,10 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast
 import attrs
 
 from txraft.client.driver import method_named, news_of, result_of
-from txraft.typed.calls import probe_of
-from txraft.typed.generics import class_of
-from txraft.typed.machine import PartName, is_machine
-from txraft.typed.parts import full_name, layout_of
+from txraft.typed.calls.methods import probe_of
+from txraft.typed.model.machine import PartName, is_machine
+from txraft.typed.model.parts import full_name, layout_of
+from txraft.typed.values.generics import class_of
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
-from txraft.typed.machine import Machine
+from txraft.typed.model.machine import Machine
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred

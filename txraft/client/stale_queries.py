@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
-from txraft.typed.parts import original
+from txraft.typed.model.parts import original
 
 F = TypeVar("F", bound=Callable[..., Any])
 Method = Callable[..., Any]

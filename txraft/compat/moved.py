@@ -17,7 +17,8 @@ _MOVES = {
     ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): (
-        "raft_node>node upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership"
+        "raft_node>node upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership "
+        "rebirth>token_floor"
     ),
     ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
     ("txraft.node", "txraft.node.snapshots"): "forking snapshot_taking>taking snapshot_transfer>transfer",
@@ -25,7 +26,22 @@ _MOVES = {
     ("txraft.node", "txraft.node.diagnosis"): (
         "disk_room>disk_space log_lines memory meters reason replay_watch status why timing>why"
     ),
-    ("txraft.client", "txraft.typed"): "wire",
+    ("txraft.client", "txraft.typed.calls"): "wire",
+    ("txraft.typed", "txraft.typed"): "invented>random_calls",
+    ("txraft.typed", "txraft.typed.values"): "encoding types generics records substitutes",
+    ("txraft.typed", "txraft.typed.calls"): "packs wire narrowing arrival>round_trip",
+    ("txraft.typed", "txraft.typed.model"): "machine parts hooks timers revisions transactions stores",
+    ("txraft.typed", "txraft.typed.snapshots"): "image digest",
+    ("txraft.typed", "txraft.typed.versions"): (
+        "additions migration carrying>run_migration switching>migration_entries floor>token_floor"
+    ),
+    ("txraft.typed", "txraft.typed.lint"): "determinism surprises>type_warnings",
+    ("txraft.typed", "txraft.typed.json"): (
+        "json_calls json_schemas json_state json_types json_values description classless"
+    ),
+    ("txraft.admin", "txraft.admin.operations"): "application coordination entries method_counts sql watching",
+    ("txraft.admin", "txraft.admin.client"): "asking failover encrypted_http",
+    ("txraft.server", "txraft.server"): "fit>check_config",
     ("txraft.config", "txraft"): "values>config_values",
     ("txraft.parts", "txraft.parts.jobs"): "working",
     ("txraft.parts", "txraft.parts.locks"): "holding",

@@ -85,7 +85,7 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
     :raises ConfigError: it is neither, or the class can't be served.
     """
     if isinstance(typing.get_origin(machine) or machine, type):
-        from txraft.typed.machine import is_machine
+        from txraft.typed.model.machine import is_machine
         from txraft.typed.plugin import TypedPlugin
 
         if is_machine(machine):

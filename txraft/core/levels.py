@@ -18,6 +18,7 @@ class Level(IntEnum):
     V0_2 = 2
     V0_3 = 3
     V0_4 = 4
+    V0_5 = 5
 
     @property
     def release(self) -> str:

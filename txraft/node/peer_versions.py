@@ -17,7 +17,7 @@ from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
 from txraft.interfaces import ILeveledMachine, IMachineWithParts, IStateMachine, IVersionedMachine
 from txraft.node.local_server import LocalServer
-from txraft.node.rebirth import Rebirth
+from txraft.node.token_floor import TokenFloor
 
 
 class Upgrades:
@@ -39,7 +39,7 @@ class Upgrades:
         self._migrating: tuple[Leader | None, int] = None, 0
         """The leadership that has appended the last entry of a migration, and that entry."""
         self._transport = server.transport
-        self._rebirth = Rebirth(server, self._machine)
+        self._token_floor = TokenFloor(server, self._machine)
         self.is_settled = False
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
@@ -50,7 +50,7 @@ class Upgrades:
 
     def start(self, raft: Raft) -> None:
         """Call this before the first flush."""
-        self._rebirth.start(raft)
+        self._token_floor.start(raft)
         if self._server.may_owe_floor:
             # A server of release 0.3 would stop at that entry, so it can't join. This server is the only voter.
             self.found(Level.V0_4)
@@ -114,7 +114,7 @@ class Upgrades:
         self._propose_upgrade(leader)
         if self._server.may_owe_floor:
             self.is_settled = False
-            self._rebirth.propose(leader)
+            self._token_floor.propose(leader)
 
     def _propose_upgrade(self, leader: Leader) -> None:
         upgrade = self._machine.upgrade

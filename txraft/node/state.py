@@ -61,7 +61,7 @@ class State:
     :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
-    :ivar additions: the machine's `txraft.typed.additions.Additions`; None if it isn't a typed one.
+    :ivar additions: the machine's `txraft.typed.versions.additions.Additions`; None if it isn't a typed one.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.

@@ -4,7 +4,7 @@ Machines that you can use as attributes of yours: `Locks`, `Jobs`, `Schedule` an
 `Coordinator` has the first three.
 
 Their state and their commands are a format that later releases must read: tests/parts/test_format.py has a frozen log
-and snapshot. `txraft.typed.revisions` says how they may change.
+and snapshot. `txraft.typed.model.revisions` says how they may change.
 """
 
 import importlib

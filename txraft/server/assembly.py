@@ -18,8 +18,8 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
-from txraft.admin.application import CHILD_SILENCE_S
-from txraft.admin.operations import Operations
+from txraft.admin.operations.application import CHILD_SILENCE_S
+from txraft.admin.operations.operations import Operations
 from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
 from txraft.config.disk import make_store

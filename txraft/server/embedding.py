@@ -42,7 +42,7 @@ from txraft.server.direct import OwnPort
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
-from txraft.typed.machine import Machine
+from txraft.typed.model.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 
 R = TypeVar("R")

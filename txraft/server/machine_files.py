@@ -16,7 +16,7 @@ from txraft.node import RaftNode
 from txraft.node.snapshots.forking import Forker, IForker, Job
 
 if TYPE_CHECKING:
-    from txraft.typed.stores import Files
+    from txraft.typed.model.stores import Files
 
 
 def files_of(machine: object) -> Files | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from txraft.frontend import ANYBODY, Logins, User
 from txraft.node import RaftNode
-from txraft.typed.wire import MAX_RESULT_BYTES
+from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
 """One of so many answers waits for the next turn. A write needs several turns, and callbacks that ask again nest."""

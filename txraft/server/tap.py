@@ -133,7 +133,7 @@ def check(plan: Plan) -> list[str]:
     """
     from twisted.internet import reactor
 
-    from txraft.server.fit import check_fit
+    from txraft.server.check_config import check_fit
 
     config, server = plan.config, _make_or_exit(plan, reactor)
     try:

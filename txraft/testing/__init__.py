@@ -8,7 +8,7 @@ from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.network import NetworkFaults
-from txraft.typed.timers import pass_time
+from txraft.typed.model.timers import pass_time
 
 __all__ = [
     "Cluster",

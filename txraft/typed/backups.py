@@ -10,7 +10,7 @@ from typing import TypeVar, cast
 from txraft.errors import WrongVersion
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.typed.machine import Machine, is_machine
+from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.state_machine import TypedStateMachine, is_typed_snapshot
 
 M = TypeVar("M", bound=Machine)

@@ -15,7 +15,7 @@ from types import CodeType, TracebackType
 from twisted.logger import Logger
 
 from txraft.errors import InvalidStatement
-from txraft.typed.calls import error_in
+from txraft.typed.calls.methods import error_in
 
 TIMED_PER_SECOND = 1000
 """So many calls of a method are timed in each second. Further calls are sampled."""

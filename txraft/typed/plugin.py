@@ -12,18 +12,18 @@ from zope.interface import implementer
 from txraft.errors import ConfigError, MachineError
 from txraft.frontend import Host, Plugin
 from txraft.interfaces import ISimulatedPlugin, IStateMachine
-from txraft.typed.calls import is_command
-from txraft.typed.determinism import doubts
-from txraft.typed.generics import class_of
-from txraft.typed.invented import invent_call
-from txraft.typed.machine import Machine
-from txraft.typed.migration import changed_results, lineage_of
+from txraft.typed.calls.methods import is_command
+from txraft.typed.lint.determinism import doubts
+from txraft.typed.lint.type_warnings import surprises
+from txraft.typed.model.machine import Machine
+from txraft.typed.model.revisions import among_parts
 from txraft.typed.port import listen
-from txraft.typed.records import classes_in
-from txraft.typed.revisions import among_parts
+from txraft.typed.random_calls import invent_call
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.surprises import surprises
-from txraft.typed.versions import methods_of, types_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import classes_in
+from txraft.typed.versions.migration import changed_results, lineage_of
+from txraft.typed.versions.schemas import methods_of, types_of
 
 
 @implementer(ISimulatedPlugin)

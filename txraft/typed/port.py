@@ -1,7 +1,7 @@
 """
 The port for clients of typed state machines: one protocol per connection.
 
-`txraft.typed.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
+`txraft.typed.calls.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
 result is there. So a slow request delays no other one.
 
 A client repeats what has no answer, in its session. So a connection can be closed at any time, and nothing is lost.
@@ -32,9 +32,9 @@ from txraft.errors import (
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
 from txraft.sessions.table import SessionCommand, SessionPack
-from txraft.typed.packs import MAX_PACK_CALLS, calls_in
-from txraft.typed.versions import UPGRADE
-from txraft.typed.wire import (
+from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
+from txraft.typed.calls.prefixes import UPGRADE
+from txraft.typed.calls.wire import (
     JOINABLE,
     MAX_OVERHEAD_BYTES,
     MAX_PENDING,
@@ -353,7 +353,7 @@ class ClientConnection(Connection):
             # The server doesn't know the version of the client's class.
             advice = f"upgrade {', '.join(servers)}" if servers else "repeat the call soon"
             text = f". If your class has a later version, {advice}. Otherwise, use the servers' class"
-            if not self.host.all_have_this_release():
+            if not (self.host.takes_packs or self.host.all_have_this_release()):
                 text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
             return Result(request_id, outcome + text.encode(), getattr(self._machine, "methods_in_force", bytes)())
         if isinstance(outcome, Session):

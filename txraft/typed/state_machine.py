@@ -28,8 +28,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
-from txraft.typed.additions import Added, Additions
-from txraft.typed.calls import (
+from txraft.typed.calls.methods import (
     STOPPING,
     TAG,
     Signature,
@@ -44,21 +43,15 @@ from txraft.typed.calls import (
     signature_of,
     unwrap,
 )
-from txraft.typed.carrying import copy_as
+from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.calls.packs import calls_in, encode_outcomes
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
 from txraft.typed.counts import BugLog, Count
-from txraft.typed.digest import METHOD, Fields, digest_of
-from txraft.typed.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
-from txraft.typed.floor import FLOOR, Floor, has_counters
-from txraft.typed.generics import class_of
-from txraft.typed.hooks import REPLICAS
-from txraft.typed.image import CHUNK_BYTES, Reader, image_of, shown
-from txraft.typed.machine import IN_PACK, OF_ENTRY, Machine, has_store, lost_timers, make
-from txraft.typed.migration import lineage_of
-from txraft.typed.narrowing import METHODS
-from txraft.typed.packs import PACK, calls_in, encode_outcomes
-from txraft.typed.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
-from txraft.typed.revisions import REVISION, among_parts
-from txraft.typed.stores import (
+from txraft.typed.model.hooks import REPLICAS
+from txraft.typed.model.machine import IN_PACK, OF_ENTRY, Machine, has_store, lost_timers, make
+from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
+from txraft.typed.model.revisions import REVISION, among_parts
+from txraft.typed.model.stores import (
     MAX_BYTES,
     SQL,
     Files,
@@ -69,19 +62,17 @@ from txraft.typed.stores import (
     store_in,
     transactions_of,
 )
-from txraft.typed.switching import SWITCH, Switches, Switching, require_log_fit
-from txraft.typed.timers import NEVER, Dues, dues_of, earliest, waking_order
-from txraft.typed.versions import (
-    FROM_LEADER,
-    PART,
-    REPAIR,
-    UPGRADE,
-    InForce,
-    Schema,
-    Upgrade,
-    follow,
-    upgrades,
-)
+from txraft.typed.model.timers import NEVER, Dues, dues_of, earliest, waking_order
+from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
+from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
+from txraft.typed.values.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
+from txraft.typed.values.generics import class_of
+from txraft.typed.versions.additions import Added, Additions
+from txraft.typed.versions.migration import lineage_of
+from txraft.typed.versions.migration_entries import Switches, Switching, require_log_fit
+from txraft.typed.versions.run_migration import copy_as
+from txraft.typed.versions.schemas import PART, InForce, Schema, Upgrade, follow, upgrades
+from txraft.typed.versions.token_floor import Floor, has_counters
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
@@ -114,7 +105,7 @@ _heads = Codec(_Head)
 @implementer(IMachineWithParts, IProposingMachine)
 class TypedStateMachine:
     """
-    A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls`.
+    A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls.methods`.
 
     The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
 
@@ -127,9 +118,9 @@ class TypedStateMachine:
     :ivar counts: of the active commands and queries, by their names with the path.
     :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
     :ivar switching: the migrations to later classes.
-    :ivar floor: see `txraft.typed.floor`.
+    :ivar floor: see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
-    :ivar txraft_additions: see `txraft.typed.additions`.
+    :ivar txraft_additions: see `txraft.typed.versions.additions`.
     :ivar txraft_files: None unless one of the classes has a `Database`.
     """
 
@@ -199,7 +190,7 @@ class TypedStateMachine:
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[bytes]:
         """
-        See `IStateMachine`. A command is a call, or a pack of calls (`txraft.typed.packs`).
+        See `IStateMachine`. A command is a call, or a pack of calls (`txraft.typed.calls.packs`).
 
         :raises WrongVersion: an entry puts a version in force that this server's class can't replace.
         """
@@ -532,7 +523,7 @@ class TypedStateMachine:
         return versions | among_parts(schema.revision for schema in self._schemas.values())
 
     def methods_in_force(self) -> bytes:
-        """Return the methods of the version in force, for `txraft.typed.narrowing`."""
+        """Return the methods of the version in force, for `txraft.typed.calls.narrowing`."""
         schemas = self._schemas.items()
         return METHODS.encode(
             {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}

@@ -22,7 +22,7 @@ from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.screen import ProgressBar, Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved
 from txraft.config.embedded import as_overrides
 from txraft.config.keys import Config, cluster_id_of
@@ -297,7 +297,7 @@ def restore_backup(
             f"{machine_name(machine)!r}. Correct state_machine, or choose another backup"
         )
     incarnation = secrets.randbits(63) + 1
-    # By these bits, the server knows that it was restored. See `txraft.node.rebirth`.
+    # By these bits, the server knows that it was restored. See `txraft.node.token_floor`.
     cluster_id = first_epoch(cluster_id_of(config.cluster_name, [config.server_id]), incarnation)
     server = new_server(saved, Identity(cluster_id, config.server_id, incarnation, machine or saved.machine))
     try:

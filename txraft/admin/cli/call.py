@@ -14,15 +14,15 @@ from typing import Any
 import msgspec
 from twisted.internet.defer import CancelledError
 
-from txraft.admin.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.cli import connection
 from txraft.admin.cli.screen import ProgressBar, Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.problems import BadArgument, CallUnknown, NotFound
 from txraft.compat.sentences import lacks_route
 from txraft.errors import TxraftError
-from txraft.typed.description import quoted, suggestion
-from txraft.typed.json_values import printable
+from txraft.typed.json.description import quoted, suggestion
+from txraft.typed.json.json_values import printable
 
 _NAMED = re.compile(r"([^\W\d]\w*)(:?=)(.*)", re.DOTALL)
 _NEGATIVE = re.compile(r"-\.?[0-9]")

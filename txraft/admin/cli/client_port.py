@@ -17,21 +17,21 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from txraft.admin.asking import Answer, ErrorResponse
 from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import PAUSE_S, AdminClient
+from txraft.admin.client.admin_client import PAUSE_S, AdminClient
+from txraft.admin.client.asking import Answer, ErrorResponse
 from txraft.admin.private_files import read_private
 from txraft.admin.problems import CLIENT_KINDS, KINDS, BadRequest, Problem, Unauthorized, Unreachable
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, SessionExpired, TxraftError, Unavailable
 from txraft.net.addresses import format_address, parse_address
-from txraft.typed.wire import DEFAULT_PORT, digest
+from txraft.typed.calls.wire import DEFAULT_PORT, digest
 
 if TYPE_CHECKING:
     from txraft.client.driver import Start
     from txraft.client.protocol import ClientProtocol
-    from txraft.typed.description import MethodInfo
+    from txraft.typed.json.description import MethodInfo
 
 Client: TypeAlias = "AdminClient | PortClient"
 Send: TypeAlias = "Callable[[Start, float], Deferred[bytes | Exception]]"
@@ -78,7 +78,7 @@ def run(
     from twisted.internet import reactor
 
     from txraft.client.deferred import DeferredClient, send_encoded
-    from txraft.typed.machine import Machine
+    from txraft.typed.model.machine import Machine
 
     shown = screen or Screen(sys.stdout, sys.stderr, options.json)
     with checking_usage():
@@ -149,7 +149,7 @@ class PortClient:
             await deferLater(self._clock, PAUSE_S)
 
     async def _active_methods(self, limit_s: float) -> Mapping[str, MethodInfo]:
-        from txraft.typed.classless import UNKNOWN_CALL, ActiveMethods
+        from txraft.typed.json.classless import UNKNOWN_CALL, ActiveMethods
 
         found: list[Mapping[str, MethodInfo]] = []
 

@@ -19,11 +19,11 @@ from typing import Any
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
-from txraft.admin.asking import DEFAULT_PORT, Asker, Endpoints
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import DEFAULT_PORT, Asker, Endpoints
 from txraft.admin.private_files import read_token
 from txraft.admin.problems import NoAnswer, Silence
 from txraft.config.keys import KEYS, Config
@@ -245,7 +245,7 @@ def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[An
     if tls_dir is None:
         return plain
     try:
-        from txraft.admin.encrypted_http import EncryptedHttp
+        from txraft.admin.client.encrypted_http import EncryptedHttp
         from txraft.net.tls import client_credentials
     except ImportError as error:
         raise ConfigError(f"tls_dir: {error.name} is not installed: pip install 'txraft[tls]'") from None

@@ -21,19 +21,19 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from txraft.admin.asking import Answer, Asker
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
+from txraft.admin.client.asking import Answer, Asker
 from txraft.config.keys import KEYS
 from txraft.config.plugins import find_state_machine
 from txraft.config.sources import PREFIX, plain_name
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
-from txraft.typed.calls import is_command
-from txraft.typed.determinism import ALLOWED, require_deterministic
+from txraft.typed.calls.methods import is_command
+from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.versions import methods_of
+from txraft.typed.versions.schemas import methods_of
 from txraft.util.clock import use_monotonic_clock
 
 LAST_PORT = 65535

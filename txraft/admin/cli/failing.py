@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txraft.admin.cli.offline import packed_calls
-from txraft.admin.entries import call_in, without_secrets
+from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine

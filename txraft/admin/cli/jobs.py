@@ -9,11 +9,11 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from txraft.admin.asking import Answer, problem_in
 from txraft.admin.cli import client_port, connection, tables
 from txraft.admin.cli.lock import duration
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
+from txraft.admin.client.asking import Answer, problem_in
 from txraft.admin.problems import BadRequest
 from txraft.compat.sentences import lacks_field
 from txraft.errors import TxraftError

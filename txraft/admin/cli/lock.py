@@ -21,12 +21,12 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
-from txraft.admin.asking import Answer, problem_in
 from txraft.admin.cli import client_port, connection
 from txraft.admin.cli.client_port import Client
 from txraft.admin.cli.screen import Screen
 from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
-from txraft.admin.client import PAUSE_S
+from txraft.admin.client.admin_client import PAUSE_S
+from txraft.admin.client.asking import Answer, problem_in
 from txraft.admin.problems import NoAnswer, has_timed_out
 from txraft.config.sources import TOKEN_VARIABLE
 from txraft.errors import TxraftError

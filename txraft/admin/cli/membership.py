@@ -9,11 +9,11 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from txraft.admin.asking import Answer
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
 

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressBar
 from txraft.admin.cli.tables import printable
-from txraft.admin.entries import call_in, without_secrets
+from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.config.keys import KEYS
 from txraft.config.reading import load_config
 from txraft.config.sources import default_file, from_environment
@@ -23,7 +23,7 @@ from txraft.sessions.comparisons import Activate, decode
 from txraft.sessions.table import SessionPack, decode_entry
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer
-from txraft.typed.json_calls import show_pack, show_time
+from txraft.typed.json.json_calls import show_pack, show_time
 
 _KEYS = {"log_file": "the log", "core_map_file": "the state file", "snapshot_dir": "the snapshots"}
 _SHOWN_BYTES = 100

@@ -15,13 +15,13 @@ from functools import partial
 import attrs
 from twisted.internet.defer import Deferred
 
-from txraft.admin.asking import Answer, problem_in
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import admin_address, server_id
 from txraft.admin.cli.membership import plan_change, plan_transfer
 from txraft.admin.cli.output import run_script
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer, problem_in
 from txraft.errors import TxraftError
 
 

@@ -7,7 +7,7 @@ import argparse
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
 
 EXIT_STATUS = {"equal": 0, "not checked": 1, "differs": 3}
 _EXIT_HELP = "Exit status: 0 all states are equal, 3 they differ, 1 not all could be compared, 2 wrong command line."

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
-from txraft.admin.asking import Answer, problem_in
 from txraft.admin.cli import tables
+from txraft.admin.client.asking import Answer, problem_in
 from txraft.errors import TxraftError
 
 PROGRESS_LINE_EVERY_S = 5.0
@@ -121,7 +121,7 @@ class Screen:
 
     def json_text(self, text: str) -> None:
         """Print JSON of any length. What the output can't encode, or a terminal wouldn't show, becomes an escape."""
-        from txraft.typed.json_values import printable
+        from txraft.typed.json.json_values import printable
 
         self.progress.end()
         is_ascii = (self._out.encoding or "utf-8").lower().replace("-", "") != "utf8"

@@ -7,11 +7,11 @@ import json
 import os
 from collections.abc import Sequence
 
-from txraft.admin.asking import Answer
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer
 from txraft.errors import TxraftError
 
 MAX_CELL = 200

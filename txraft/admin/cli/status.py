@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 
 from twisted.internet.defer import Deferred
 
-from txraft.admin.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.problems import NoAnswer
 from txraft.errors import TxraftError
 

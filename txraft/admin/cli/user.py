@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from txraft.admin.asking import Answer
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.manhole_password import ask_password
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client import AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT
 

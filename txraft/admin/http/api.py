@@ -30,7 +30,7 @@ from txraft.admin.http.endpoints import (
     read_query,
     visible_to,
 )
-from txraft.admin.operations import Operations, as_answer
+from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.monitoring.health import ClusterHealth
 from txraft.node.snapshots.keeper import HeldSnapshot

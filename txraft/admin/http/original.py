@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.web.http import Request
 
 from txraft.admin.http.endpoints import Endpoint, Response, read_form, text_problem, text_response
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import BadRequest, problem_of
 from txraft.errors import CommandRefused, NotLeader
 

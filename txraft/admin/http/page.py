@@ -21,7 +21,7 @@ from twisted.web.template import Element, Tag, XMLString, flattenString, rendere
 from txraft.admin.cli.tables import duration
 from txraft.admin.http.endpoints import Endpoint, Response, read_query, text_problem, visible_to
 from txraft.admin.http.schema import LogPage
-from txraft.admin.operations import Answer, Operations
+from txraft.admin.operations.operations import Answer, Operations
 
 _HTML = "text/html; charset=utf-8"
 _TYPES = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}

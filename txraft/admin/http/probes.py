@@ -9,7 +9,7 @@ from __future__ import annotations
 from twisted.web.http import Request
 
 from txraft.admin.http.endpoints import Endpoint, Response, text_problem, text_response
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 
 
 def probe_endpoints(operations: Operations) -> list[Endpoint]:

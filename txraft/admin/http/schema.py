@@ -11,8 +11,8 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from txraft.admin.answers import Index, about
-from txraft.admin.coordination import MAX_ROWS
-from txraft.admin.operations import MAX_PAGE
+from txraft.admin.operations.coordination import MAX_ROWS
+from txraft.admin.operations.operations import MAX_PAGE
 
 Server = Annotated[
     str,

@@ -39,7 +39,7 @@ from txraft.admin.http.gate import Gate
 from txraft.admin.http.original import original_endpoints
 from txraft.admin.http.page import page_endpoints
 from txraft.admin.http.probes import probe_endpoints
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
 from txraft.net.addresses import parse_address
 from txraft.net.tcp import Pace, certificate_of

@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.admin.cli import tables
-from txraft.admin.operations import Answer, Operations
+from txraft.admin.operations.operations import Answer, Operations
 from txraft.admin.problems import BadRequest, problem_of
 
 MAX_LINE_CHARACTERS = 1000

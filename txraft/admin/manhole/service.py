@@ -15,7 +15,7 @@ from txraft.admin.manhole.passwords import Gatekeeper, RunInThread, read_passwor
 from txraft.admin.manhole.python_mode import PythonTerminal
 from txraft.admin.manhole.telnet import TelnetFactory
 from txraft.admin.manhole.terminal import AdminTerminal
-from txraft.admin.operations import Operations
+from txraft.admin.operations.operations import Operations
 from txraft.errors import ConfigError
 
 _TERMINALS = {"admin": AdminTerminal, "python": PythonTerminal}

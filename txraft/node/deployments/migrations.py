@@ -1,5 +1,6 @@
 """
-Switches a cluster from an old class to a new one. `txraft.typed.switching` has the entries, and what they do.
+Switches a cluster from an old class to a new one. `txraft.typed.versions.migration_entries` has the entries, and what
+they do.
 
 The leader appends the first entry when all members offer the same migration, and holds commands back from then on. Each
 member migrates its state in a forked child, and reads the result in slices. So it goes on with heartbeats and queries,

@@ -7,7 +7,7 @@ The log has calls, and not their effects. So an entry means what the code does t
 1. A server's state is *unconfirmed* once other code than the active one has applied an entry (`State.doubt_index`). It
    takes no snapshot then, so each snapshot has a confirmed state.
 2. An equal digest confirms the state again (`txraft.node.replicas.confirmation`), if it covers the whole state
-   (`txraft.typed.additions`). So does the snapshot of another server.
+   (`txraft.typed.versions.additions`). So does the snapshot of another server.
 3. Only a server with the active code and a confirmed state serves clients. The others are *on standby*: they vote and
    apply entries, and send their clients to the leader.
 4. A leader with a confirmed state activates its own code if no server that serves can lead. Until then, it appends no

@@ -7,7 +7,7 @@ never synced, so no start can find it, let alone trust it.
 | module | job |
 |---|---|
 | `state` | the public class. Clients import it, so it needs no apsw |
-| `store` | transactions, limits, snapshots and migrations: what `txraft.typed.stores` asks for |
+| `store` | transactions, limits, snapshots and migrations: what `txraft.typed.model.stores` asks for |
 | `connection` | one connection, which runs only statements that give the same result on every server |
 | `schema` | the tables: whether they are as declared, and a digest of their rows |
 | `pages` | the file, with checksums, and frozen views of it for forked children |

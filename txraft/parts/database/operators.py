@@ -19,9 +19,9 @@ from txraft.parts.database.pages import PAGE_BYTES, page_count
 from txraft.parts.database.tokens import quoted, shown, words
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.typed.calls import error_in
+from txraft.typed.calls.methods import error_in
+from txraft.typed.calls.prefixes import REPAIR
 from txraft.typed.state_machine import has_database
-from txraft.typed.versions import REPAIR
 
 if TYPE_CHECKING:
     from txraft.parts.database.store import Store

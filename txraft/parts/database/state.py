@@ -85,7 +85,7 @@ class Database(Machine):
         return dict(vars(self)["txraft store"].sizes())
 
     def _txraft_new_store(self) -> Store:
-        """See `txraft.typed.stores`."""
+        """See `txraft.typed.model.stores`."""
         try:
             from txraft.parts.database.store import Store
         except ModuleNotFoundError as error:

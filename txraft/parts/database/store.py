@@ -1,5 +1,5 @@
 """
-The database of one machine: its transactions, limits, snapshots and migrations. See `txraft.typed.stores.Store`.
+The database of one machine: its transactions, limits, snapshots and migrations. See `txraft.typed.model.stores.Store`.
 
 A commit of SQLite costs more than a command. So commands share a transaction of SQLite, and each has a savepoint in it.
 Nothing may end that transaction unasked: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
@@ -53,7 +53,7 @@ _log = Logger()
 
 class Store:
     """
-    See `txraft.typed.stores.Store`. The tables are made at the first use.
+    See `txraft.typed.model.stores.Store`. The tables are made at the first use.
 
     :param part: has `now` and `random`, and `_txraft_declared` with the schema and the limit of the class.
     """

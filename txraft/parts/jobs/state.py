@@ -18,8 +18,8 @@ ends like this isn't held against the job. There are three ways to get one: with
 that starts it for an idle worker. Each job has its own lease and token, also in a batch.
 
 The `records` can't change. So what revision 2 adds is in attributes of its own. They stay empty while revision 1 is
-active. See `txraft.typed.revisions`, also for the names with two underscores. A subclass may override a public method,
-so each keeps its callers. If it overrides how jobs are claimed, each job goes through that method.
+active. See `txraft.typed.model.revisions`, also for the names with two underscores. A subclass may override a public
+method, so each keeps its callers. If it overrides how jobs are claimed, each job goes through that method.
 
 Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
 """
@@ -53,8 +53,8 @@ from txraft.parts.arguments import (
 )
 from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
 from txraft.parts.jobs.texts import shown, size_of, valid
-from txraft.typed.arrival import arrives_equal
-from txraft.typed.hooks import Hook, call_hooks
+from txraft.typed.calls.round_trip import arrives_equal
+from txraft.typed.model.hooks import Hook, call_hooks
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.working import Worker
@@ -609,7 +609,10 @@ class Jobs(Machine, Generic[T]):
                 self._tidy(name)
 
     def _raise_counters(self, floor: int) -> None:
-        """Skip the ids and tokens that the cluster may have issued before a restore. See `txraft.typed.floor`."""
+        """
+        Skip the ids and tokens that the cluster may have issued before a restore. See
+        `txraft.typed.versions.token_floor`.
+        """
         if self._txraft_revision >= 2:
             self.__skipped_ids += max(0, floor - self._last_id)
         self._last_id, self._last_token = max(self._last_id, floor), max(self._last_token, floor)

@@ -6,7 +6,7 @@ import dataclasses
 import reprlib
 from typing import Any
 
-from txraft.typed.encoding import Codec
+from txraft.typed.values.encoding import Codec
 
 MAX_SHOWN = 500
 """The most characters that are shown of a payload."""

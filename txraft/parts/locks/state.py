@@ -368,7 +368,7 @@ class Locks(Machine):
 
     def _raise_counters(self, floor: int) -> None:
         """
-        Skip the tokens that the cluster may have issued before a restore. See `txraft.typed.floor`.
+        Skip the tokens that the cluster may have issued before a restore. See `txraft.typed.versions.token_floor`.
 
         A holder in the backup may have lost its lock later. So its token ends, and its claim gets a new one. The lock
         stays taken until the holder has learned of that and releases it, or until its lease ends.

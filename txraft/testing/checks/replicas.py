@@ -28,7 +28,7 @@ from txraft.interfaces import (
     IVersionedMachine,
 )
 from txraft.testing.checks.machine_truth import START, Position, decoded
-from txraft.typed.json_calls import show_call, show_outcome, show_time
+from txraft.typed.json.json_calls import show_call, show_outcome, show_time
 
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""

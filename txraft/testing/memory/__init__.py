@@ -10,8 +10,8 @@ from txraft.client.blocking import proxy_for
 from txraft.parts import Jobs
 from txraft.testing.memory.clients import Client, Server, Shared
 from txraft.testing.memory.replica import Replica
-from txraft.typed.generics import class_of
-from txraft.typed.machine import EPOCH, Machine, PartName, is_machine
+from txraft.typed.model.machine import EPOCH, Machine, PartName, is_machine
+from txraft.typed.values.generics import class_of
 
 M = TypeVar("M", bound=Machine)
 T = TypeVar("T")

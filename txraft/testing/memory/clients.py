@@ -21,7 +21,7 @@ from txraft.errors import Stopped, Unavailable
 from txraft.parts.arguments import MAX_DURATION
 from txraft.parts.jobs import working
 from txraft.testing.memory.replica import Replica
-from txraft.typed.calls import encode_call
+from txraft.typed.calls.methods import encode_call
 
 Method = Callable[..., Any]
 Outcome = bytes | Exception

@@ -23,11 +23,11 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
 from txraft.testing.checks.replicas import Answered, Chronicle, Entry, MachineBroken, Replica, cut, describe
 from txraft.testing.workloads.workload import Outcomes
-from txraft.typed.calls import decode_outcome
-from txraft.typed.determinism import require_deterministic
+from txraft.typed.calls.methods import decode_outcome
+from txraft.typed.calls.prefixes import UPGRADE
+from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions import UPGRADE
 
 MAX_FAILURES = 100
 """So many commands that raise an exception are checked in a run. Each costs two snapshots."""

@@ -1,0 +1,346 @@
+"""
+A single request to a single admin port. `txraft.admin.client.admin_client` chooses the servers, and repeats requests.
+
+`Asker` turns everything that can go wrong into an exception of `txraft.admin.problems`.
+"""
+
+from __future__ import annotations
+
+import json
+import typing
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+import treq
+from hyperlink import EncodedURL
+from twisted.internet.defer import Deferred
+from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.error import ConnectError, ConnectionClosed, DNSLookupError
+from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.python.failure import Failure
+from twisted.web.client import URI, RequestGenerationFailed, RequestTransmissionFailed, ResponseDone, ResponseFailed
+from twisted.web.iweb import IAgentEndpointFactory
+from zope.interface import implementer
+
+from txraft.admin.http import FILE_TYPE
+from txraft.admin.problems import (
+    KINDS_BY_CODE,
+    BadAnswer,
+    Interrupted,
+    Kind,
+    NoAnswer,
+    Problem,
+    Silence,
+    Unreachable,
+    problem_of,
+)
+from txraft.compat.renamed import also_takes
+from txraft.errors import TxraftError
+from txraft.net.addresses import format_address, parse_address
+from txraft.net.tcp import tune, why_lost, why_not_connected
+
+Answer = dict[str, Any]
+"""A JSON object."""
+
+DEFAULT_PORT = 29998
+
+CONNECT_TIMEOUT_S = 5.0
+
+VANISHED_S = 60
+"""A connection ends if the server's system has answered nothing for so long."""
+
+MAX_ANSWER_BYTES = 64 << 20
+"""The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
+
+_NOT_CONNECTED = (ConnectError, DNSLookupError)
+_NOT_ANSWERED = (
+    ResponseFailed,
+    RequestTransmissionFailed,
+    RequestGenerationFailed,
+    ConnectionClosed,
+    DeferredTimeout,
+)
+
+
+class ErrorResponse(TxraftError):
+    """
+    The server answered with an error: it refused the request, failed, or doesn't know the outcome.
+
+    :ivar is_repeated: whether an earlier attempt of the same request may have taken effect.
+    """
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(problem.message)
+        self.problem = problem
+        self.is_repeated = False
+
+    @property
+    def code(self) -> str:
+        """The error code, one of those in `problems.KINDS`. Newer servers may have others."""
+        return self.problem.code
+
+
+def problem_in(error: TxraftError) -> Problem:
+    """Return the problem that the server reported, or the one that this client found."""
+    return error.problem if isinstance(error, ErrorResponse) else problem_of(error)
+
+
+class Download(typing.Protocol):
+    """Takes the file of a backup. An exception in one of its methods ends the request, which fails with it."""
+
+    received: int
+    """Bytes that have arrived."""
+    size: int | None
+    """Bytes in all; None before `begin`."""
+
+    def begin(self, size: int) -> None:
+        """A file of `size` bytes follows."""
+
+    def write(self, data: bytes) -> None:
+        """Take the next bytes of the file."""
+
+
+Answered, Saving = ErrorResponse, Download
+"""The names in release 0.1."""
+
+
+def read_address(text: object) -> str | None:
+    """Return the address of an admin port in canonical form, or None if `text` isn't an address."""
+    if not isinstance(text, str):
+        return None
+    try:
+        return format_address(*parse_address(text, DEFAULT_PORT))
+    except ValueError:
+        return None
+
+
+class Asker:
+    """Sends single requests to admin ports."""
+
+    def __init__(self, http: Any, clock: IReactorTime, token: str = "") -> None:
+        """
+        :param http: a `treq.client.HTTPClient`, or an object with the same `request`.
+        :param token: the secret in the servers' `admin_token_file`. Empty if they have none.
+        """
+        self.clock = clock
+        self._http = http
+        self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+
+    @also_takes(saving="download")
+    def ask(
+        self,
+        server: str,
+        method: str,
+        path: str,
+        body: Answer | None = None,
+        timeout_s: float | None = None,
+        download: Download | None = None,
+    ) -> Deferred[Answer]:
+        """
+        Send one request to the admin port `server`, `host:port`. Fires with the answer.
+
+        With `download`, a file in the answer goes there, and the Deferred fires with an empty dict.
+
+        Fails with `Unreachable` (the server didn't get the request), `ErrorResponse`, `NoAnswer` (the outcome is
+        unknown), `Interrupted` (the download had begun), `BadAnswer`, or `CancelledError`.
+
+        :param timeout_s: seconds until the request fails. None means no limit.
+        """
+        exchange = _cancellable(Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
+        if timeout_s is not None:
+            exchange.addTimeout(timeout_s, self.clock)
+        return Deferred.fromCoroutine(_typed(server, exchange, download))
+
+    async def _exchange(
+        self, server: str, method: str, path: str, body: Answer | None, download: Download | None
+    ) -> Answer:
+        response = await self._http.request(
+            method,
+            _url(server, path),
+            headers=self._headers,
+            # A redirect could send the token to an unknown host. The leader's address comes in the JSON instead.
+            allow_redirects=False,
+            unbuffered=True,
+            reactor=self.clock,
+            **({} if body is None else {"json": body}),
+        )
+        if download is not None and response.code == 200:
+            await _save(server, response, download)
+            return {}
+        chunks: list[bytes] = []
+
+        def collect(chunk: bytes) -> None:
+            chunks.append(chunk)
+            if sum(map(len, chunks)) > MAX_ANSWER_BYTES:
+                raise BadAnswer(server, f"more than {MAX_ANSWER_BYTES} bytes")
+
+        await treq.collect(response, collect)
+        return read_answer(server, response.code, b"".join(chunks))
+
+
+@implementer(IAgentEndpointFactory)
+@attrs.frozen
+class Endpoints:
+    """
+    Makes the connections for a `twisted.web.client.Agent`, and has the system check them while nothing is sent.
+
+    A server answers some requests after minutes, and firewalls forget a connection that is silent for so long.
+
+    :param secure: returns the endpoint that adds TLS to another one.
+    """
+
+    reactor: Any
+    secure: Callable[[IStreamClientEndpoint], IStreamClientEndpoint] = lambda endpoint: endpoint
+
+    def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
+        """Called by Twisted for each request."""
+        endpoint = HostnameEndpoint(self.reactor, uri.host.decode("ascii"), uri.port, timeout=CONNECT_TIMEOUT_S)
+        return _Checked(self.secure(endpoint))
+
+
+@implementer(IStreamClientEndpoint)
+@attrs.frozen
+class _Checked:
+    endpoint: IStreamClientEndpoint
+
+    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
+        def check(protocol: Any) -> Any:
+            tune(protocol.transport, VANISHED_S)
+            return protocol
+
+        connected: Deferred[Any] = self.endpoint.connect(protocolFactory)
+        return connected.addCallback(check)
+
+
+class _Literal(EncodedURL):
+    """A URL that treq leaves as it is. Otherwise treq would encode an IPv6 address like a host name."""
+
+    def to_uri(self) -> EncodedURL:
+        return self
+
+
+def _url(server: str, path: str) -> str | EncodedURL:
+    text = f"http://{server}{path}"
+    return _Literal.from_text(text) if server.startswith("[") else text
+
+
+def _cancellable(exchange: Deferred[Answer]) -> Deferred[Answer]:
+    """
+    Return a Deferred with the same result, which always fails with `CancelledError` when it is cancelled.
+
+    Twisted turns a cancellation into other errors, such as a failed lookup. The client would then ask the next server.
+    """
+    is_cancelled = False
+
+    def cancel(_: object) -> None:
+        nonlocal is_cancelled
+        is_cancelled = True
+        exchange.cancel()
+
+    outer: Deferred[Any] = Deferred(cancel)
+    exchange.addBoth(lambda result: None if is_cancelled else outer.callback(result))
+    return outer
+
+
+async def _save(server: str, response: Any, download: Download) -> None:
+    [media_type] = response.headers.getRawHeaders("content-type", [""])[:1]
+    if media_type != FILE_TYPE:
+        raise BadAnswer(server, f"expected a file, got {media_type or 'no content type'}")
+    if not isinstance(response.length, int):
+        raise BadAnswer(server, "the file has no Content-Length")
+    download.begin(response.length)
+    body = _FileBody(download)
+    response.deliverBody(body)
+    await body.done
+
+
+class _FileBody(Protocol):
+    """Passes a file on to `download`. Unlike `treq.collect`, it can be cancelled, and then closes the connection."""
+
+    def __init__(self, download: Download) -> None:
+        self.done: Deferred[None] = Deferred(lambda _: self._give_up())
+        self._download = download
+        self._is_over = False
+
+    def _give_up(self) -> None:
+        self._is_over = True
+        transport: Any = self.transport
+        transport.stopProducing()
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._is_over:
+            return
+        try:
+            self._download.write(data)
+        except Exception:
+            self._give_up()
+            self.done.errback()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if not self._is_over:
+            self._is_over = True
+            self.done.callback(None) if reason.check(ResponseDone) else self.done.errback(reason)
+
+
+async def _typed(server: str, exchange: Deferred[Answer], download: Download | None) -> Answer:
+    """Wait for `exchange`, and turn exceptions of treq and Twisted into ours."""
+    try:
+        return await exchange
+    except _NOT_CONNECTED as error:
+        raise Unreachable(server, _words(error)) from error
+    except _NOT_ANSWERED as error:
+        silence = _silence(error)
+        if download is not None and download.size is not None:
+            raise Interrupted(server, download.received, download.size, silence or _words(error)) from error
+        # Either the connection failed, or the server sent something wrong.
+        raise (NoAnswer(server, silence) if silence else BadAnswer(server, _words(error))) from error
+
+
+def read_answer(server: str, status: int, body: bytes) -> Answer:
+    """
+    Return the JSON object in an answer with this HTTP status.
+
+    :raises ErrorResponse: the answer is an error of a txraft server.
+    :raises BadAnswer: the answer doesn't come from a txraft server.
+    """
+    try:
+        answer = json.loads(body)
+    except (ValueError, RecursionError):
+        raise BadAnswer(server, f"HTTP status {status} without JSON") from None
+    error = answer.get("error") if isinstance(answer, dict) else None
+    if isinstance(error, dict) and isinstance(error.get("code"), str):
+        raise ErrorResponse(_read_problem(status, error))
+    if status != 200 or not isinstance(answer, dict):
+        raise BadAnswer(server, f"HTTP status {status}")
+    return answer
+
+
+def _read_problem(status: int, error: Answer) -> Problem:
+    # A newer server may have codes that we don't know.
+    unknown = Kind(error["code"], status, "ERROR", "")
+    kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
+    facts = {name: value for name, value in error.items() if name not in ("code", "message", "advice")}
+    return Problem(kind, str(error.get("message", "")), facts)
+
+
+def _innermost(error: BaseException) -> BaseException:
+    reasons = getattr(error, "reasons", ())
+    return reasons[0].value if reasons else error
+
+
+def _silence(error: BaseException) -> Silence | None:
+    innermost = _innermost(error)
+    if isinstance(innermost, DeferredTimeout):
+        return Silence.TIMED_OUT
+    return Silence.CLOSED if isinstance(innermost, ConnectionClosed) else None
+
+
+def _words(error: BaseException) -> str:
+    innermost = _innermost(error)
+    if not isinstance(error, _NOT_CONNECTED):
+        is_of_tls = bool(innermost.args) and isinstance(innermost.args[0], list)
+        return why_lost(Failure(innermost)) if is_of_tls else "it does not speak HTTP"
+    return why_not_connected(innermost)

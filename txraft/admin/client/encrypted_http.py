@@ -1,0 +1,39 @@
+"""The HTTP client for admin ports that encrypt. It needs pyOpenSSL, so import it only where TLS is configured."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from OpenSSL import SSL
+from treq.client import HTTPClient
+from twisted.web.client import Agent, ResponseNeverReceived
+
+from txraft.admin.client.asking import Endpoints
+from txraft.net.tls import Credentials, Tls
+
+
+class EncryptedHttp:
+    """
+    Sends requests with TLS, and shows a certificate.
+
+    Their URLs begin with http, because Twisted would compare the address in an https URL with the certificate. But each
+    server of the cluster may answer, whatever its address is.
+
+    :param plain: for servers that don't encrypt yet; None if all of them do.
+    """
+
+    def __init__(self, credentials: Credentials, reactor: Any, plain: HTTPClient | None) -> None:
+        tls = Tls(credentials, reactor, accept_plain=plain is not None)
+        self._plain = plain
+        self._encrypted = HTTPClient(Agent.usingEndpointFactory(reactor, Endpoints(reactor, tls.endpoint)))
+
+    async def request(self, *args: Any, **kwargs: Any) -> Any:
+        """Send a request. See `treq.client.HTTPClient`."""
+        try:
+            return await self._encrypted.request(*args, **kwargs)
+        except ResponseNeverReceived as error:
+            is_of_tls = any(isinstance(reason.value, SSL.Error) for reason in error.reasons)
+            if self._plain is None or not is_of_tls:
+                raise
+        # The server hasn't understood the request, so it hasn't executed it.
+        return await self._plain.request(*args, **kwargs)

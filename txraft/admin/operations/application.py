@@ -1,0 +1,396 @@
+"""
+What operators can do with the data of a typed machine: list its methods, call them, and look at its state.
+
+Every server can do all of it. Work that grows with the data is done by a forked child, which sees the state as it was
+at the fork. So the answer is consistent, and the server goes on sending heartbeats.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import mmap
+import zlib
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredLock, succeed
+
+from txraft.admin.answers import Called, Method, Methods, Parameter, Showing, StatePage, Watched
+from txraft.admin.operations.watching import watch_at_most
+from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
+from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
+from txraft.frontend import Host
+from txraft.interfaces import IMachineWithParts
+from txraft.node.snapshots.forking import IForker
+
+if TYPE_CHECKING:
+    from txraft.typed.json.description import MethodInfo
+    from txraft.typed.json.json_state import Spend
+
+    Job = Callable[[Any, Spend], bytes]
+
+INLINE_VALUES = 10_000
+"""A job with more values than this is left to a child."""
+
+INLINE_BYTES = 64 << 10
+"""The same for the conversion of a result with more bytes."""
+
+MAX_RESULT_BYTES = 16 << 20
+"""The longest JSON of a result. Unlike the state, it is sent in one piece."""
+
+CHILD_SILENCE_S = 60
+"""A child that makes no progress for so long is killed. It sorts a set, for example, in one step."""
+
+MAX_WATCHES = 50
+"""The most requests that wait for a new result here. Further callers poll, so connections stay free."""
+
+KEPT_IDS = 1000
+"""A server remembers the `id` of so many commands."""
+
+
+class _TooLarge(BaseException):
+    """Ends a job on the reactor's thread."""
+
+
+class _TooManyWatches(Exception):
+    """Ends a watch that would have to wait."""
+
+
+class Application:
+    """
+    The typed machine of one server. The coroutines fail like `Host.read`, or with `NotTyped`.
+
+    Only a server with such a machine imports `txraft.typed`.
+    """
+
+    def __init__(self, host: Host, machine: object, forker: IForker | None) -> None:
+        """:param forker: None: this process does all the work."""
+        self._host, self._machine, self._forker = host, machine, forker
+        self._waiting: set[Callable[[Any], bool]] = set()
+        """The `is_news` of each watch that waits."""
+        self._ids: deque[str] = deque(maxlen=KEPT_IDS)
+        # A child may need as much memory as the server, so there is only one.
+        self._child = DeferredLock()
+        self._written: memoryview | None = None
+
+    async def _replica(self) -> Any:
+        """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
+        if not IMachineWithParts.providedBy(self._machine):
+            name = self._host.status().machine.name
+            advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
+            raise NotTyped(
+                f"the state machine {name} is no txraft.Machine, so it has no methods to call, and no state to show "
+                f"as JSON; use {advice}"
+            )
+        await self._host.read_many(())
+        return self._machine
+
+    # -- methods
+
+    async def methods(self) -> Methods:
+        """Describe the active class, with its commands and queries."""
+        replica = await self._replica()
+        from txraft.typed.json.description import describe_machine
+        from txraft.typed.json.json_schemas import Schemas
+
+        about, schemas = describe_machine(replica), Schemas()
+        methods = [_described(method, schemas) for method in about.methods.values()]
+        return {
+            "name": about.name,
+            "doc": about.doc,
+            "version": about.version,
+            "parts": about.parts,
+            "methods": methods,
+            "$defs": schemas.components,
+        }
+
+    async def call(self, id: str = "", **request: Any) -> Called:
+        """
+        Run a command at most once, or a query. See `schema.Call` for the request.
+
+        Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `Host.propose`.
+        """
+        method, call = await self._prepare(**request)
+        if id and method.is_command:
+            # A browser sends a POST again by itself if a connection that it has used before breaks.
+            if id in self._ids:
+                raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
+            self._ids.append(id)
+        try:
+            outcome = await (self._host.propose if method.is_command else self._host.read)(call)
+        except OutcomeUnknown as error:
+            raise CallUnknown(error) from None
+        return Called(result_json=await self._result(method, outcome))
+
+    async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Watched:
+        """
+        Return a query's `result_json` and its `digest`, as soon as that differs from `seen`. Fails like `call`.
+
+        After `wait_ms`, the result is None. The caller then waits for `pause_ms`, and asks again.
+        """
+        method, call = await self._prepare(**request)
+        if method.is_command:
+            raise BadRequest(f"{method.name} is a command; only a query can be watched")
+
+        def is_news(outcome: Any) -> bool:
+            return _digest(outcome) != seen
+
+        def take_a_place() -> None:
+            # Only a request that has to wait counts. News is always answered.
+            if len(self._waiting) >= MAX_WATCHES:
+                raise _TooManyWatches
+            self._waiting.add(is_news)
+
+        try:
+            outcome = await watch_at_most(self._host, wait_ms / 1000, call, is_news, take_a_place)
+        except _TooManyWatches:
+            return Watched(result_json=None, digest=seen, pause_ms=min(wait_ms, 1000))
+        finally:
+            self._waiting.discard(is_news)
+        if outcome is None:
+            return Watched(result_json=None, digest=seen, pause_ms=0)
+        return Watched(result_json=await self._result(method, outcome), digest=_digest(outcome), pause_ms=0)
+
+    async def _prepare(
+        self,
+        method: str,
+        arguments: Mapping[str, Any] = {},
+        positional: Sequence[str] = (),
+        texts: Mapping[str, str] = {},
+        json_texts: Mapping[str, str] = {},
+    ) -> tuple[MethodInfo, bytes]:
+        replica = await self._replica()
+        from txraft.typed.json.description import UnknownMethod, describe_machine, quoted
+        from txraft.typed.json.json_calls import WrongArguments, arguments_from_texts, call_from_json
+
+        try:
+            found = describe_machine(replica).method(method)
+            values = arguments_from_texts(found, texts.items(), positional, by_hand=True)
+            for name, value in [*arguments.items(), *map(_parsed, json_texts.items())]:
+                if name in values:
+                    raise BadArgument(f"{quoted(name)} is given twice", name)
+                values[name] = value
+            return found, call_from_json(found, values)
+        except UnknownMethod as error:
+            raise NotFound(str(error)) from None
+        except WrongArguments as error:
+            raise BadArgument(str(error), error.argument) from None
+
+    async def _result(self, method: MethodInfo, outcome: bytes) -> str:
+        from txraft.typed.json.json_calls import MethodRaised, WrongResult, result_as_json
+        from txraft.typed.json.json_values import readable
+
+        def convert(alive: object = None) -> bytes:
+            data = readable(result_as_json(method, outcome)).encode()
+            if len(data) > MAX_RESULT_BYTES:
+                raise WrongResult(f"it has more than {MAX_RESULT_BYTES} bytes of JSON; use `raftctl show`")
+            return data
+
+        try:
+            is_small = len(outcome) <= INLINE_BYTES or outcome[:1] != b"="
+            data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
+            return (data or b"").decode()
+        except MethodRaised as error:
+            # A machine with a `Database` undoes the command.
+            stays = method.is_command and getattr(self._machine, "transactions", None) is None
+            raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes, stays) from None
+        except (WrongResult, ChildFailed) as error:
+            raise NotShown(f"the method {method.name} has run, but its result can't be shown: {error}") from None
+        except UpgradePending as error:
+            raise BadRequest(f"{error}. Repeat the call when all servers have the new class") from None
+
+    # -- the state
+
+    async def page(self, path: Sequence[str] = (), offset: int = 0, count: int = 50) -> StatePage:
+        """Return some items of the value at a path. Also fails with `NotFound`."""
+
+        def job(value: Any, spend: Spend) -> bytes:
+            from txraft.typed.json.json_state import page_of
+
+            return msgspec.json.encode(page_of(value, offset, count, spend))
+
+        data, index = await self._look(path, job, job)
+        page = msgspec.json.decode(data)
+        return StatePage(
+            type=page["type"],
+            size=page["size"],
+            preview=page["preview"],
+            items=page["items"],
+            offset=offset,
+            index=index,
+        )
+
+    async def state(self, path: Sequence[str] = ()) -> JsonFile:
+        """Return the value at a path as JSON. Also fails with `NotFound`."""
+
+        def if_small(value: Any, spend: Spend) -> bytes:
+            from txraft.typed.json.json_state import weigh
+
+            weigh(value, spend)
+            return _packed(value, memoryview(bytearray(16)).cast("Q"), lambda count: None)
+
+        def in_child(value: Any, spend: Spend) -> bytes:
+            assert self._written is not None
+            return _packed(value, self._written, spend)
+
+        packed, _ = await self._look(path, if_small, in_child)
+        return JsonFile(packed)
+
+    def progress(self) -> Showing | None:
+        """Return how far a child has come with writing the state, or None if no child does that."""
+        written = self._written
+        return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
+
+    async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> tuple[bytes, int]:
+        """
+        Return what a job makes of the value at a path, and the index of the last entry in that state.
+
+        :param in_child: replaces the job `inline` if that is too much work.
+        """
+        try:
+            tree, index = await self._tree(path), self._host.status().applied_index
+            data = _apply(inline, tree, path, _limit(INLINE_VALUES))
+        except _TooLarge:
+            data, index = await self._child.run(self._in_child, in_child, path)
+        if data.endswith(b"!"):
+            raise NotFound(data[:-1].decode())
+        return data[:-1], index
+
+    async def _in_child(self, job: Job, path: Sequence[str]) -> tuple[bytes, int]:
+        # Anew, since this job may have waited for another one. The fork follows in the same reactor turn.
+        tree, index = await self._tree(path), self._host.status().applied_index
+
+        def run(alive: Callable[[], None]) -> bytes:
+            return _apply(job, tree, path, lambda count: alive())
+
+        self._written = memoryview(mmap.mmap(-1, 16)).cast("Q")  # The child shares this memory.
+        try:
+            data = run(lambda: None) if self._forker is None else await self._forker.run(run)
+            return data or b"", index
+        except ChildFailed as error:
+            raise NotShown(f"the child process that reads the state has failed: {error}") from None
+        finally:
+            self._written = None
+
+    async def _tree(self, path: Sequence[str]) -> Mapping[str, Any]:
+        """Return the state, as far as this path needs it. Use it before the next `await`."""
+        replica = await self._replica()
+        from txraft.typed.json.json_state import state_tree
+
+        if replica.transactions is None:
+            return state_tree(replica, {})
+        from txraft.parts.database.operators import database_path, tables
+
+        at = database_path(replica)
+        if at is None or (path and path[0].partition(".")[0] != at.partition(".")[0]):
+            return state_tree(replica, {})
+        return state_tree(replica, {at: {each.name: _instead_of_rows(each) for each in tables(replica)}})
+
+
+def _instead_of_rows(table: Any) -> str:
+    count = f"a {table.kind}" if table.rows is None else f"{table.rows:,} row{'' if table.rows == 1 else 's'}"
+    return f"{count}; use `raftctl sql`"
+
+
+def _apply(job: Job, tree: Mapping[str, Any], path: Sequence[str], spend: Spend) -> bytes:
+    """Return a job's result and `=`, or the message for a wrong path and `!`. A child can only return bytes."""
+    from txraft.typed.json.json_state import NoSuchPath, find
+
+    try:
+        return job(find(tree, path, spend), spend) + b"="
+    except NoSuchPath as error:
+        return f"{error}!".encode()
+
+
+class JsonFile:
+    """JSON that is kept compressed until it is read, from its beginning to its end. See `FileResponse`."""
+
+    def __init__(self, packed: bytes) -> None:
+        self.size = int.from_bytes(packed[-8:])
+        self._packed = memoryview(packed)[:-8]
+        self._unpack = zlib.decompressobj()
+
+    def read(self, offset: int, length: int) -> Deferred[bytes]:
+        """Fire with the next bytes, at most `length`."""
+        data = b""
+        while not data and not self._unpack.eof:
+            # In slices, since zlib copies what it hasn't used.
+            more = self._unpack.unconsumed_tail
+            if not more:
+                more, self._packed = bytes(self._packed[:length]), self._packed[length:]
+            data = self._unpack.decompress(more, length)
+        return succeed(data)
+
+    def close(self) -> Deferred[None]:
+        """Free the memory."""
+        self._packed = memoryview(b"")
+        return succeed(None)
+
+
+def _packed(value: object, written: memoryview, spend: Spend) -> bytes:
+    """Return the content of a `JsonFile`. `written` gets the items that are done, and their total."""
+    from txraft.typed.json.json_values import count_items, pieces
+
+    def note(count: int) -> None:
+        written[0] += count
+        spend(count)
+
+    written[1] = count_items(value)
+    pack, packed, size = zlib.compressobj(1), bytearray(), 0
+    for piece in pieces(value, note):
+        packed += pack.compress(piece)
+        size += len(piece)
+    return b"".join([packed, pack.flush(), size.to_bytes(8)])
+
+
+def _limit(values: int) -> Spend:
+    left = values
+
+    def spend(count: int) -> None:
+        nonlocal left
+        left -= count
+        if left < 0:
+            raise _TooLarge
+
+    return spend
+
+
+def _parsed(argument: tuple[str, str]) -> tuple[str, Any]:
+    from txraft.typed.json.json_values import loads, printable
+
+    name, text = argument
+    try:
+        return name, loads(text)
+    except ValueError as error:
+        raise BadArgument(f"{printable(name[:80])}: this isn't JSON: {error}", name) from None
+
+
+def _digest(outcome: bytes) -> str:
+    return hashlib.blake2b(outcome, digest_size=16).hexdigest()
+
+
+def _described(method: MethodInfo, schemas: Any) -> Method:
+    from txraft.typed.json.description import type_text
+    from txraft.typed.json.json_values import dumps, readable
+
+    parameters = [
+        Parameter(
+            name=each.name,
+            type=each.type_text,
+            is_keyword=each.is_keyword,
+            default_json=None if each.is_required else readable(dumps(each.default)),
+            schema=schemas.parameter(each),
+        )
+        for each in method.parameters
+    ]
+    return Method(
+        name=method.name,
+        part=method.part,
+        doc=method.doc,
+        signature=method.signature,
+        kind="command" if method.is_command else "query",
+        parameters=parameters,
+        result_type=type_text(method.result),
+    )

@@ -1,0 +1,552 @@
+"""
+Everything that operators can do with a running server. The HTTP API and the manhole only call these methods.
+
+Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.answers` describes their fields, and
+`txraft.admin.problems` lists the exceptions.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import attrs
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
+from twisted.python.failure import Failure
+
+from txraft.admin import answers
+from txraft.admin.operations.application import Application
+from txraft.admin.operations.coordination import Coordination
+from txraft.admin.operations.entries import call_in, without_secrets
+from txraft.admin.operations.method_counts import MethodCounts
+from txraft.admin.operations.sql import Sql
+from txraft.admin.problems import BadRequest
+from txraft.core.change import Change
+from txraft.core.leader import Leader
+from txraft.core.log import EntryKind
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
+from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
+from txraft.frontend import Host
+from txraft.monitoring.health import Health
+from txraft.monitoring.monitor import History
+from txraft.net.addresses import format_address, parse_address
+from txraft.node import MemberStatus, NodeStatus, RaftNode
+from txraft.node.diagnosis.status import LINKED
+from txraft.node.dry_run import ChangePlan, Constitution, already_so
+from txraft.node.replicas.status import ComparisonStatus, alarm_of
+from txraft.node.snapshots.forking import IForker
+from txraft.node.snapshots.keeper import HeldSnapshot
+from txraft.seams import REFUSED, Snapshot
+from txraft.sessions.passwords import PasswordHash, check_user
+from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
+
+if TYPE_CHECKING:
+    from txraft.monitoring.metrics import Metrics
+
+Answer = dict[str, Any]
+
+MAX_PAGE = 1000
+"""The most entries on one page of the log."""
+
+MAX_PAYLOAD_BYTES = 4096
+"""The most bytes that are shown of one entry."""
+
+
+def as_answer(fields: Mapping[str, object]) -> Answer:
+    """Return an answer in which dicts have replaced the records, such as a `MemberStatus`."""
+
+    def plain(value: Any) -> object:
+        # Not `msgspec.to_builtins`, which changes the order of a record's fields.
+        return attrs.asdict(value) if attrs.has(type(value)) else value
+
+    return {name: [*map(plain, each)] if isinstance(each, list) else plain(each) for name, each in fields.items()}
+
+
+def _cannot_probe(server_id: str, address: str) -> Deferred[str]:
+    return succeed("not tried: this server has no network transport")
+
+
+def _takes_no_text(text: str) -> NoReturn:
+    raise CommandRefused("the state machine takes no commands as text")
+
+
+class Operations:
+    """What operators can do with one server. Call the methods in the reactor's thread."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        probe: Callable[[str, str], Deferred[str]] = _cannot_probe,
+        read_server_id: Callable[[str], str] | None = None,
+        seconds: Callable[[], float] = time.monotonic,
+        read_command: Callable[[str], bytes] = _takes_no_text,
+        warnings: Callable[[], Sequence[str]] = tuple,
+        certificate_end_s: Callable[[], float] | None = None,
+        refused_names: Callable[[], Iterable[str]] = tuple,
+        forker: IForker | None = None,
+    ) -> None:
+        """
+        :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
+            with the reason. Never fails.
+        :param read_server_id: turns what an operator types into a server id, or raises `ValueError`. By default, an id
+            is `host:port`, and a host alone gets the port of this server.
+        :param read_command: turns what an operator types into a command for the state machine, or raises
+            `CommandRefused`.
+        :param warnings: returns sentences about this server that the node doesn't know.
+        :param certificate_end_s: see `Metrics`.
+        :param refused_names: returns the names in `refused.txt`.
+        :param forker: see `Application`.
+        """
+        self.node = node
+        self.health = Health(node, seconds, warnings)
+        self.history = History()
+        self._certificate_end_s = certificate_end_s
+        # These reach the machine like the ports for clients do.
+        host = Host(node, node.inspector.server.clock)
+        self.application = Application(host, node.machine, forker)
+        self.coordination = Coordination(host, node.machine)
+        self.sql = Sql(host, node.machine)
+        self.method_counts = MethodCounts(node.machine)
+        self._warnings = warnings
+        self._refused_names = refused_names
+        self._read_command = read_command
+        self._probe = probe
+        self._read_server_id = read_server_id or self._with_our_port
+        self._seconds = seconds
+        self._began = seconds()
+
+    # -- look
+
+    @functools.cached_property
+    def metrics(self) -> Metrics:
+        """The metrics of this server. A server that is never scraped doesn't import `prometheus_client`."""
+        from txraft.monitoring.metrics import Metrics
+
+        metrics = Metrics(self.health, self._certificate_end_s)
+        metrics.registry.register(self.coordination)
+        metrics.registry.register(self.method_counts)
+        return metrics
+
+    def status(self) -> Answer:
+        """Return `answers.Status`: the fields of `NodeStatus`, and a few more."""
+        status = attrs.asdict(self.node.status())
+        uptime_s = self._seconds() - self._began
+        return status | {
+            "waiting_for": [*status["waiting_for"], *self._warnings()],
+            "members": self.members(),
+            "incarnation": self.node.identity.incarnation,
+            "uptime_s": uptime_s,
+            "refused_names": sorted(self._refused_names()),
+            "hand_over_to": status["transfer_to"],
+            "verdict": attrs.asdict(self.health.look().verdict),
+        }
+
+    def cluster_health(self) -> Answer:
+        """Return the fields of `ClusterHealth`: the verdict, and the state of each member."""
+        return attrs.asdict(self.health.look())
+
+    def recent(self) -> Answer:
+        """Return `answers.History`. Its `now_s` is this server's time in seconds since 1970."""
+        history = self.history
+        return as_answer(answers.History(now_s=time.time(), samples=[*history.samples], events=[*history.events]))
+
+    def members(self) -> list[Answer]:
+        """Return an `answers.Member` for each member that this server knows. Empty if it isn't part of a cluster."""
+        return [*map(attrs.asdict, self.members_in(self.node.status()))]
+
+    def members_in(self, status: NodeStatus) -> list[answers.Member]:
+        """Return the members of a status, with what the API adds to each."""
+        return [
+            answers.Member(
+                **attrs.asdict(member),
+                is_leader=member.server_id == status.leader_id,
+                is_silent=self._is_silent(member),
+            )
+            for member in status.members
+        ]
+
+    def _is_silent(self, member: MemberStatus) -> bool:
+        """Return whether this server leads, and hasn't heard from the member for an election timeout."""
+        role = self.node.raft.role if self.node.raft is not None else None
+        return isinstance(role, Leader) and member.server_id in role.progress and role.is_silent(member.server_id)
+
+    def is_member(self, server_id: str) -> bool:
+        """Return whether a server is a member of the cluster, as far as this server knows, or this server itself."""
+        raft = self.node.raft
+        members = raft.membership.members if raft is not None else ()
+        return server_id == self.node.settings.server_id or server_id in members
+
+    def why(self) -> list[str]:
+        """Return a sentence for everything that blocks this server, or soon will. Empty if it is healthy."""
+        return [*self.node.status().waiting_for, *self._warnings()]
+
+    def progress(self) -> Answer:
+        """Return `answers.Progress` for a pending change. Only the leader has any."""
+        status = self.node.status()
+        progress = answers.Progress(
+            leader_id=status.leader_id,
+            catching_up=[*status.catching_up],
+            snapshots=[transfer for transfer in status.snapshots.transfers if transfer.direction == "to"],
+            hand_over_to=status.transfer_to,
+        )
+        if showing := self.application.progress():
+            progress["showing"] = showing
+        return as_answer(progress)
+
+    def log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Answer:
+        """
+        Return `answers.Log` with up to `count` entries from index `first` on, or the last ones if `first` is None.
+
+        With `payloads`, each entry has the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes for
+        bytes that aren't UTF-8.
+
+        :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
+        :raises Stopped: the server hasn't started.
+        """
+        raft = self._raft()
+        if not 1 <= count <= MAX_PAGE:
+            raise BadRequest(f"count: expected a number from 1 to {MAX_PAGE}, not {count}")
+        if first is not None and first < 0:
+            raise BadRequest(f"first: expected an index, not {first}")
+        log = raft.log
+        begin = max(log.last_index - count + 1 if first is None else first, log.first_index)
+        runs = log.runs(begin, min(begin + count, log.last_index + 1)) if begin <= log.last_index else []
+        entries = [
+            _entry(index, run.term, run.kind, run.time_ms, command, payloads)
+            for run in runs
+            for index, command in enumerate(run.commands, run.first_index)
+        ]
+        page = answers.Log(
+            first_index=log.first_index,
+            last_index=log.last_index,
+            commit_index=raft.commit_index,
+            applied_index=raft.applied_index,
+            entries=entries,
+        )
+        return as_answer(page)
+
+    # -- change
+
+    def change(
+        self,
+        add: Iterable[str] = (),
+        remove: Iterable[str] = (),
+        learners: Iterable[str] = (),
+        replace: Mapping[str, str] | None = None,
+        move: Mapping[str, str] | None = None,
+        dry_run: bool = False,
+    ) -> Deferred[Answer]:
+        """
+        Change the members. Fires with `answers.Changed` once the change is committed. Its notes are sentences
+        about parts of the change that were already so.
+
+        Servers are `host:port`; a host alone gets the port of this server. Fails like `RaftNode.change_membership`, or
+        with `BadRequest`.
+
+        :param add: servers that become voters.
+        :param remove: servers to remove.
+        :param learners: servers that become learners, which have no vote.
+        :param replace: new servers by the old server that each one replaces. They get the role of the old one.
+        :param move: new addresses by member. Members keep their role and data.
+        :param dry_run: change nothing, and fire with `answers.Plan`.
+        """
+        change = maybeDeferred(self._read_change, add, remove, learners, replace or {}, move or {})
+        return change.addCallback(self._plan if dry_run else self._change)
+
+    def transfer(self, server_id: str) -> Deferred[Answer]:
+        """Make another voter the leader. Fires like `change` once it leads. Fails like `transfer_leadership`."""
+        return maybeDeferred(self.server_id, server_id).addCallback(self._transfer)
+
+    def bootstrap(self) -> Deferred[Answer]:
+        """Begin a new cluster without the missing servers. Fires like `change`. Fails like `RaftNode.bootstrap`."""
+
+        def done(first: Membership) -> Answer:
+            missing = ", ".join(sorted({*self.node.settings.bootstrap} - {*first.members}))
+            left_out = [f"Left out: {missing}. Use `raftctl add` for that later."] if missing else []
+            return self._changed([f"Bootstrapped the new, empty cluster {first.cluster_id}.", *left_out])
+
+        return self.node.bootstrap().addCallback(done)
+
+    def snapshot(self) -> Deferred[Answer]:
+        """
+        Take a snapshot on this server now. Fires with `answers.Snapshot` once it is on disk.
+
+        Fails like `RaftNode.take_snapshot`, but with `SnapshotRefused` for a `StorageError`: the server goes on.
+        """
+        before = self.node.status().snapshots.taking.taken
+        return self.node.take_snapshot().addCallbacks(self._snapshot, _no_snapshot, (before,))
+
+    def check(self) -> Deferred[Answer]:
+        """Compare the replicas now. Fires with `answers.Compared`. Fails like `Replicas.check`."""
+        return self.node.replicas.check().addCallback(_compared)
+
+    def rebuild(self, server: str, keep: bool = False, force: bool = False) -> Deferred[Answer]:
+        """Begin a rebuild. Fires with the `index` of its entry. See `Replicas.rebuild`; `status` shows the progress."""
+        begun = maybeDeferred(self.server_id, server).addCallback(self.node.replicas.rebuild, keep, force)
+        return begun.addCallback(lambda index: as_answer(answers.Rebuilding(index=index)))
+
+    def migrate(self) -> Deferred[Answer]:
+        """Let a failed migration be tried again. Fires with its name in `migration`. Fails like `Migrations.retry`."""
+        begun = maybeDeferred(self.node.migrations.retry)
+        return begun.addCallback(lambda title: as_answer(answers.Migrating(migration=title)))
+
+    def read_index(self) -> Deferred[Answer]:
+        """
+        Fires with an `index`. The entries up to it include every write that was acknowledged before the call. Fails
+        like `RaftNode.read`, with `NotLeader` on other servers than the leader.
+        """
+        confirmed = self.node.read_many((), forward=False)
+        return confirmed.addCallback(lambda _: as_answer(answers.ReadIndex(index=self._raft().applied_index)))
+
+    def backup(self, at_least: int | None = None) -> Deferred[HeldSnapshot]:
+        """
+        Take a snapshot, and keep its file until the caller has read it.
+
+        :param at_least: the snapshot must include the entry with this index. None means every write that was
+            acknowledged before the call. Only the leader knows these, so the call then fails like `read_index`.
+        """
+        index = self.read_index() if at_least is None else succeed({"index": at_least})
+        held: Deferred[Any] = index.addCallback(lambda found: self.node.snapshots.hold(found["index"]))
+        return held.addErrback(_no_snapshot)
+
+    def append(self, text: str) -> Deferred[Answer]:
+        """
+        Propose the command that an operator has typed. Fires with the state machine's `result` as text once the command
+        is applied.
+
+        Fails like `RaftNode.propose`, or with `CommandRefused`.
+        """
+        command = maybeDeferred(self._read_command, text)
+        return command.addCallback(self.node.propose).addCallback(lambda result: {"result": _text(result)})
+
+    # -- users
+
+    def users(self) -> Deferred[Answer]:
+        """
+        Fires with `answers.Users`.
+
+        Fails with `NotLeader` if this server belongs to no cluster, or can't catch up after its start.
+        """
+        logins = self.node.logins
+        is_known = logins is None or logins.is_ready
+        caught_up: Deferred[Any] = succeed(None) if is_known else self.node.read_many(())
+        return caught_up.addCallback(lambda _: self._users())
+
+    def _users(self) -> Answer:
+        return as_answer(answers.Users(users=[*map(_user, self.node.sessions.users)]))
+
+    def add_user(
+        self, name: str, password: str, may_write: bool = True, prefix: str = "", may_run_scripts: bool = True
+    ) -> Deferred[Answer]:
+        """
+        Add a user. Fires like `users` when that is committed. Fails like `Logins.change`, or with `BadRequest`.
+
+        :param password: a hash from `txraft.sessions.passwords`. Only the user `default` can do without, with an empty
+        one.
+        """
+        return self._change_user(UserChange.adding(User(name, password, may_write, prefix.encode(), may_run_scripts)))
+
+    def change_user(
+        self,
+        name: str,
+        password: str | None = None,
+        may_write: bool | None = None,
+        prefix: str | None = None,
+        may_run_scripts: bool | None = None,
+    ) -> Deferred[Answer]:
+        """Change a user. An argument that is None changes nothing. See `add_user`."""
+        new_prefix = None if prefix is None else prefix.encode()
+        return self._change_user(UserChange(ChangeKind.CHANGE, name, password, may_write, new_prefix, may_run_scripts))
+
+    def remove_user(self, name: str, last: bool = False) -> Deferred[Answer]:
+        """Remove a user. See `add_user`. `last` must be true for the last one, because all clients then get in."""
+        users = self.node.sessions.users
+        if not last and len(users) == 1 and users.get(name) is not None:
+            raise UserRefused(
+                f"the user {name} is the last one, and without users, every client can do everything. If you want "
+                "that, say so with --last"
+            )
+        return self._change_user(UserChange(ChangeKind.REMOVE, name))
+
+    def _change_user(self, change: UserChange) -> Deferred[Answer]:
+        if self.node.logins is None:
+            raise UserRefused("clients of this state machine don't log in, so users would have no effect")
+        try:
+            check_user(change.name)
+            if change.password:
+                PasswordHash.parse(change.password)
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
+        if change.password == "" and change.name != DEFAULT:
+            raise BadRequest(f"the user {change.name} needs a password; only the user {DEFAULT} can do without")
+        changed: Deferred[Any] = self.node.logins.change(change)
+        return changed.addCallback(lambda _: self._users())
+
+    # -- details
+
+    def _raft(self) -> Raft:
+        raft = self.node.raft
+        if raft is None:
+            raise Stopped("this server is not running")
+        return raft
+
+    def _snapshot(self, snapshot: Snapshot, taken_before: int) -> Answer:
+        taking = self.node.status().snapshots.taking
+        seconds, stall_s = (taking.seconds, taking.stall_s) if taking.taken > taken_before else (None, None)
+        taken = answers.Snapshot(
+            last_index=snapshot.meta.last_index, bytes=snapshot.size, seconds=seconds, stall_s=stall_s
+        )
+        return as_answer(taken)
+
+    def _change(self, change: Change) -> Deferred[Answer]:
+        raft = self.node.raft
+        notes = already_so(raft.membership, change) if raft is not None else []
+        return Deferred.fromCoroutine(self._change_if_accepted(change)).addCallback(lambda _: self._changed(notes))
+
+    async def _change_if_accepted(self, change: Change) -> None:
+        """Ask the new servers first. One that refuses this server could never catch up, and its reason helps."""
+        plan: ChangePlan = await self.node.change_membership(change, dry_run=True)
+        for server_id, address in plan.unproven.items():
+            found = await self._probe(server_id, address)
+            if found.startswith(REFUSED):
+                raise ChangeRefused(f"{server_id} can't be added: {found}")
+        await self.node.change_membership(change)
+
+    def _transfer(self, server_id: str) -> Deferred[Answer]:
+        notes = [f"{server_id} is already the leader."] if self.node.status().leader_id == server_id else []
+        notes += self.node.succession.notes_on_transfer(server_id)
+        return self.node.transfer_leadership(server_id).addCallback(lambda _: self._changed(notes))
+
+    def _changed(self, notes: list[str]) -> Answer:
+        status = self.node.status()
+        return as_answer(answers.Changed(leader_id=status.leader_id, members=self.members_in(status), notes=notes))
+
+    def _plan(self, change: Change) -> Deferred[Answer]:
+        return self.node.change_membership(change, dry_run=True).addCallback(self._probe_new_servers)
+
+    def _probe_new_servers(self, plan: ChangePlan) -> Deferred[Answer]:
+        def answer(found: list[str]) -> Answer:
+            # For a member that moves, the new address counts, not the connection to the old one.
+            details = {
+                server_id: why if why == "reachable" or address == server_id else f"at {address}: {why}"
+                for (server_id, address), why in zip(plan.unproven.items(), found, strict=True)
+            }
+            unreachable = {server_id for server_id, detail in details.items() if detail != "reachable"}
+            absent = (self._absent() - {*details}) | unreachable
+            missing = [server_id for server_id in plan.after.voters if server_id in absent]
+            planned = answers.Plan(
+                before=plan.before,
+                after=plan.after,
+                servers=[
+                    answers.PlannedServer(server_id=server_id, is_reachable=server_id not in unreachable, detail=detail)
+                    for server_id, detail in details.items()
+                ],
+                refusal=plan.refusal or None,
+                is_quorum_left=len(plan.after.voters) - len(missing) >= plan.after.quorum,
+                notes=_notes(plan, missing),
+            )
+            return as_answer(planned)
+
+        return gatherResults([self._probe(*unproven) for unproven in plan.unproven.items()]).addCallback(answer)
+
+    def _absent(self) -> set[str]:
+        """Return the members that aren't connected, or have been silent for an election timeout."""
+        return {
+            member.server_id
+            for member in self.node.status().members
+            if member.link not in LINKED or self._is_silent(member)
+        }
+
+    def _read_change(
+        self,
+        add: Iterable[str],
+        remove: Iterable[str],
+        learners: Iterable[str],
+        replace: Mapping[str, str],
+        move: Mapping[str, str],
+    ) -> Change:
+        voters, removed, learning = ([self.server_id(text) for text in texts] for texts in (add, remove, learners))
+        for old_text, new_text in replace.items():
+            old, new = self.server_id(old_text), self.server_id(new_text)
+            (learning if self._place_of(old, new) == "learner" else voters).append(new)
+            removed.append(old)
+        moved = {self.server_id(server): self.server_id(address) for server, address in move.items()}
+        return Change(tuple(voters), tuple(learning), tuple(removed), moved)
+
+    def _place_of(self, old: str, new: str) -> str:
+        """Return the role of `new` if it replaces `old`. Other servers than the leader guess; they refuse it anyway."""
+        raft = self.node.raft
+        if raft is None or not isinstance(raft.role, Leader):
+            return "voter"
+        membership = raft.membership
+        if old not in membership.members and new not in membership.members:
+            raise ChangeRefused(f"{old} is not a member of this cluster, so it cannot be replaced")
+        place = old if old in membership.members else new
+        return "learner" if place in membership.wanted_learners else "voter"
+
+    def server_id(self, text: str) -> str:
+        """
+        Return the server id for what an operator has typed.
+
+        :raises BadRequest: `text` isn't an address.
+        """
+        try:
+            return self._read_server_id(text)
+        except ValueError as error:
+            raise BadRequest(str(error)) from None
+
+    def _with_our_port(self, text: str) -> str:
+        return format_address(*parse_address(text, parse_address(self.node.settings.server_id, None)[1]))
+
+
+def _compared(comparison: ComparisonStatus) -> Answer:
+    return as_answer(answers.Compared(comparison=comparison, alarms=alarm_of(comparison)))
+
+
+def _no_snapshot(failure: Failure) -> NoReturn:
+    failure.trap(StorageError)
+    raise SnapshotRefused(f"the snapshot could not be saved: {failure.value}")
+
+
+def _entry(index: int, term: int, kind: EntryKind, time_ms: int, command: bytes, payloads: bool) -> answers.Entry:
+    entry = answers.Entry(index=index, term=term, kind=kind.name.lower(), time_ms=time_ms, bytes=len(command))
+    if payloads:
+        entry["payload"] = _text(without_secrets(kind, command)[:MAX_PAYLOAD_BYTES])
+        if call := call_in(kind, command):
+            entry["call"] = call
+    return entry
+
+
+def _user(user: User) -> answers.User:
+    shown = answers.User(
+        name=user.name, has_password=bool(user.password), may_write=user.may_write, prefix=_text(user.prefix)
+    )
+    if not user.may_run_scripts:
+        shown["may_run_scripts"] = False
+    return shown
+
+
+def _text(value: object) -> str:
+    return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else str(value)
+
+
+def _notes(plan: ChangePlan, missing: list[str]) -> list[str]:
+    """Return notes about a planned change. `missing` are the future voters that don't answer."""
+    notes = [*plan.already_so]
+    before, after = plan.before, plan.after
+    if after.failures_survived < before.failures_survived:
+        notes.append(f"Warning: the cluster would survive {_failures(after)} instead of {before.failures_survived}.")
+    if len(after.voters) % 2 == 0:
+        notes.append(f"{len(after.voters)} voters survive no more failures than {len(after.voters) - 1}.")
+    if len(after.voters) - len(missing) < after.quorum:
+        notes.append(f"No quorum would be left: {', '.join(missing)} cannot be reached.")
+    elif missing:
+        notes.append(f"{', '.join(missing)} cannot be reached, and would count as failed.")
+    return notes
+
+
+def _failures(after: Constitution) -> str:
+    return f"{after.failures_survived} failure{'' if after.failures_survived == 1 else 's'}"

@@ -1,0 +1,48 @@
+"""
+The first entry of a restored or recovered cluster: it raises tokens and ids above those of the lost history.
+
+`txraft.typed.versions.token_floor` has what the entry does. Nothing may draw a token before it. So until the entry is
+in the log, the leader appends no commands, and stops the clock, since a timer may pass a lock on or put a job. It also
+gives no other server a vote. So only the server that `raftctl` has prepared can lead, and no other one has to know
+these rules.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.logger import Logger
+
+from txraft.core import cluster_id as ids
+from txraft.core.leader import Leader
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.node.local_server import LocalServer
+
+
+class TokenFloor:
+    """One server's part in these rules. See `LocalServer.may_owe_floor`."""
+
+    _log = Logger()
+
+    def __init__(self, server: LocalServer, machine: Any) -> None:
+        self._server = server
+        self._machine = machine
+
+    def start(self, raft: Raft) -> None:
+        """Hold the cluster back if it may need a floor. Only the state tells whether it has one already."""
+        identity = self._server.identity
+        is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
+        is_alone = raft.membership.halves == ((raft.server_id,),)
+        if is_reborn and is_alone and getattr(self._machine, "has_counters", False):
+            self._server.may_owe_floor = raft.holds_time = raft.holds_votes = True
+
+    def propose(self, leader: Leader) -> None:
+        """Append the entry if it is due, and let the cluster go on. Call this when the leader may append commands."""
+        raft, server = leader.raft, self._server
+        if not raft.is_restored or raft.log.term(raft.applied_index) != raft.term:
+            return
+        if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
+            leader.append_unreserved(EntryKind.COMMAND, entry)
+            self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
+        server.may_owe_floor = raft.holds_time = raft.holds_votes = False

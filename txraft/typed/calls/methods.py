@@ -1,0 +1,438 @@
+"""
+Calls of a machine's commands and queries, and their outcomes, as bytes.
+
+A call is an array: a tag, then the arguments in the order of the signature, up to the last one that the caller passed.
+The tag is the method's name, the number of arguments, and a checksum of their names and types, such as
+`deposit/2/1f2e3d4c`. So servers know whether the caller means the same method as they do. A call in the format `LONG`
+is wrapped in another one, with a tag such as `deposit/long`. Release 0.2 refuses that as a call that it doesn't have.
+The name of a part's method begins with the part's path, as in `mails.put/1/5b6a7c8d`.
+
+An outcome begins with `=`, and the result follows. If the method raised an exception, the outcome begins with `!`, and
+the exception's type, arguments and attributes follow. If the version in force doesn't have the call, the outcome begins
+with `?`, and a text follows. See `txraft.typed.values.encoding` for the format of the values.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import copy
+import copyreg
+import functools
+import inspect
+import os.path
+import re
+import sys
+import traceback
+import typing
+import zlib
+from collections.abc import Callable, Mapping
+from types import MethodType
+from typing import Any
+
+import attrs
+import msgspec
+
+from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
+from txraft.typed.calls.round_trip import require_equal
+from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, exact, is_deep
+from txraft.typed.values.types import Description, describe
+
+Method = Callable[..., Any]
+
+PLAIN = (type(None), bool, int, float, str, bytes)
+"""What an exception may carry to the caller, as arguments and attributes."""
+
+STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, DatabaseFailed)
+"""What stops the server if a machine raises it. These depend on the server, so they can't be a call's outcome."""
+
+MAX_RESULT_DEPTH = 400
+"""How deep a result may be nested. Python could do a little more, but how much depends on the server."""
+
+_DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
+_DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
+_WRAPPER = Codec(tuple[str, bytes])
+TAG = Codec(msgspec.defstruct("Call", [("tag", str)], array_like=True))
+"""Decodes only the beginning of a call."""
+
+
+def is_command(method: Method) -> bool:
+    """
+    Return whether a method of a machine, such as `Bank.deposit`, is a command. Return False for a query.
+
+    :raises TypeError: the method is neither.
+    """
+    kind = getattr(method, "txraft_kind", None)
+    if kind is None or isinstance(method, MethodType):
+        raise TypeError(f"{_name(method)} isn't a command or query; pass a method of the class, such as Bank.deposit")
+    return bool(kind == "command")
+
+
+def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    """
+    Return the bytes for `IStateMachine.apply` or `query` that call `method` with these arguments.
+
+    :raises TypeError: the arguments don't fit the signature or its types.
+    """
+    about = signature_of(method)
+    if len(args) in about.plain_counts:
+        try:
+            kind, codec = about.calls[len(args) + len(kwargs)]
+            call = encode_plain(kind(*args, **kwargs))
+            if len(call) <= MAX_DEPTH or not is_deep(call):
+                codec.decode_plain(call)
+                return call
+        except Exception:
+            pass  # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+    return _encode_any_call(method, about, args, kwargs)
+
+
+def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    passed = args
+    try:
+        if kwargs or about.keywords or len(args) != len(about.names):
+            # Only then, because this takes as long as all the rest of a call.
+            bound = about.signature.bind(*args, **kwargs)
+            count = about.names.index([*bound.arguments][-1]) + 1 if bound.arguments else 0
+            bound.apply_defaults()
+            args = tuple(bound.arguments.values())[:count]
+        kind, codec = about.calls[len(args)]
+        call = codec.encode_exactly(kind(*args))
+        if len(call) > MAX_DEPTH:
+            require_flat(call)
+        arrived = codec.decode_exactly(call)
+        if about.equal:
+            require_equal(about.equal, args[about.names.index(about.equal)], getattr(arrived, about.equal))
+    except RecursionError:
+        raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
+    except (TypeError, ValueError) as error:
+        why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
+        raise TypeError(f"{_name(method)}: {why}") from None
+    if about.check is not None:
+        about.check(*passed, **kwargs)
+    return wrap(method, call) if call[:2] == LONG else call
+
+
+def wrap(method: Method, call: bytes) -> bytes:
+    """Return the wrapper of a call in the format `LONG`."""
+    return _WRAPPER.encode((f"{method.__name__}/long", call))
+
+
+def unwrap(data: bytes) -> bytes:
+    """Return the call in a wrapper, or empty bytes if `data` isn't a wrapper."""
+    try:
+        tag, call = _WRAPPER.decode(data)
+    except ValueError:
+        return b""
+    return bytes(call) if tag.endswith("/long") and call[:2] == LONG else b""
+
+
+def name_of_call(call: bytes) -> str:
+    """Return the name of the method that an encoded call is for."""
+    return str(TAG.decode(call).tag.partition("/")[0])
+
+
+def require_flat(call: bytes) -> None:
+    """
+    Call this before decoding a call, unless that has at most `MAX_DEPTH` bytes. All servers must refuse the same calls.
+
+    :raises ValueError: the arguments are nested in too many levels.
+    """
+    if is_deep(call):
+        # Python has a limit, too. But how much of it is left depends on the server.
+        raise ValueError(_DEEP_ARGUMENTS)
+
+
+def decode_outcome(method: Method, outcome: bytes) -> object:
+    """
+    Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
+
+    :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules. Or it
+        is a `CancelledError`, or no `Exception`.
+    :raises UpgradePending: the version in force doesn't have the call.
+    :raises TypeError: the result hasn't the annotated type.
+    """
+    kind, content = outcome[:1], outcome[1:]
+    if kind == b"=":
+        try:
+            return signature_of(method).result.decode_plain(content)
+        except Exception:
+            pass  # Such as a long integer, or a mistake that needs a good message.
+    if kind == b"!":
+        raise _decode_error(method, content)
+    if kind == b"?":
+        raise UpgradePending(content.decode())
+    try:
+        return signature_of(method).result.decode_exactly(content)
+    except RecursionError:
+        raise TypeError(f"{_name(method)}: {_DEEP_RESULT}") from None
+    except ValueError as error:
+        raise TypeError(
+            f"{_name(method)} returned a value of another type than annotated: {error}. "
+            "If the servers have another version of the class, use theirs"
+        ) from None
+
+
+def encode_result(about: Signature, result: object, is_current: bool = True) -> bytes:
+    """
+    Return the outcome of a call that returned `result`.
+
+    :param about: the method's signature.
+    :param is_current: False: the outcome must be that of release 0.2, since such servers may apply the same call.
+    :raises TypeError: the result can't be encoded.
+    """
+    codec = about.result
+    if codec.is_plain:
+        try:
+            return b"=" + encode_plain(result)
+        except (TypeError, OverflowError, RecursionError):
+            pass  # A long integer, or a mistake that needs a good message.
+    try:
+        data = codec.encode_exactly(result) if is_current else codec.encode(result)
+    except TypeError as error:
+        raise TypeError(f"the result can't be encoded: {error}; return a list, for example") from None
+    except RecursionError:
+        # The state is the same as on the other servers. So this is the caller's problem, and no reason to stop.
+        raise TypeError(_DEEP_RESULT) from None
+    # Sessions keep the outcomes of commands, and all servers must keep the same.
+    if codec.may_nest and is_current and about.is_command and is_deep(data, MAX_RESULT_DEPTH):
+        raise TypeError(_DEEP_RESULT)
+    return b"=" + data
+
+
+def encode_error(error: BaseException, is_current: bool = True, modules: Mapping[str, str] = {}) -> bytes:
+    """
+    Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
+
+    :param is_current: see `encode_result`.
+    :param modules: the names by which clients know modules, such as `bank` for `bank_v1`.
+    """
+    kind = type(error)
+    module = modules.get(kind.__module__, kind.__module__)
+    name = kind.__name__ if module == "builtins" else f"{module}.{kind.__qualname__}"
+    try:
+        arguments = error.args if all(type(each) in PLAIN for each in error.args) else (str(error),)
+        attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}
+        attributes["__notes__"] = [*getattr(error, "__notes__", ()), *lines_of(error)]
+        return b"!" + (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
+    except Exception:
+        # An exception from here would stop the server, and `error` may hold anything, such as broken Unicode.
+        return b"!" + _ERROR.encode((name, ("its text can't be encoded",), {}))
+
+
+def lines_of(error: BaseException) -> list[str]:
+    """Return a text with the lines of the user's code in the error's traceback, or nothing if there are none."""
+    frames = [
+        (frame, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if not frame.f_globals.get("__name__", "").startswith("txraft.")
+    ]
+    lines = [f"{os.path.basename(frame.f_code.co_filename)}:{line}" for frame, line in frames[-5:]]
+    return [f"raised by the servers at {', '.join(lines)}"] if lines else []
+
+
+_ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
+
+
+def error_parts(outcome: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
+    """Return the type, the arguments and the attributes of the exception in an outcome that begins with `!`."""
+    name, arguments, attributes = _ERROR.decode_exactly(outcome[1:])
+    return name, arguments, attributes
+
+
+def error_in(outcome: bytes) -> str:
+    """Return the type and the text of the exception in an outcome that begins with `!`."""
+    name = "an exception"
+    try:
+        name, arguments, _ = error_parts(outcome)
+        return f"{name}: {', '.join(map(str, arguments))}"
+    except (ValueError, TypeError, RecursionError):
+        # Such as an integer with too many digits for `str`. Servers call this in `apply`, where an error stops them.
+        return f"{name}: its text can't be shown"
+
+
+def _decode_error(method: Method, data: bytes) -> Exception:
+    name, arguments, attributes = _ERROR.decode_exactly(data)
+    kind = _find(method, name.split("."))
+    if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
+        # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.
+        built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+        try:
+            error = kind.__new__(kind, *arguments)
+            built_in.__init__(error, *arguments)  # type: ignore[misc]
+            vars(error).update(attributes)
+            if kind is not built_in and kind.__reduce__ is BaseException.__reduce__:
+                # `pickle` would call `kind(*arguments)`, and a process pool that can't unpickle an error hangs.
+                copyreg.dispatch_table.setdefault(kind, reduce_error)
+            return _with_text(error)
+        except Exception:
+            pass  # The class refuses these arguments.
+    return CommandFailed(name, ", ".join(map(str, arguments)))
+
+
+def _means_cancelled(kind: type) -> bool:
+    """Return whether a caller would take this exception for the cancellation of its own call."""
+    names = {f"{base.__module__}.{base.__name__}" for base in kind.__mro__}
+    return not names.isdisjoint({"twisted.internet.defer.CancelledError", "concurrent.futures._base.CancelledError"})
+
+
+def _find(method: Method, path: list[str]) -> object:
+    """Return what the machine's modules have by the end of this path, such as `Shop.Closed` for `app.Shop.Closed`."""
+    if len(path) == 1:
+        return getattr(builtins, path[0], None)
+    if ".".join(path[:-1]) == CommandFailed.__module__:
+        return getattr(sys.modules[CommandFailed.__module__], path[-1], None)
+    spaces = getattr(method, "txraft_spaces", [])
+    defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
+    for space in (*defining, getattr(method, "txraft_original", method).__globals__, *spaces):
+        # The first names don't matter: a module that runs as a script is called `__main__`.
+        for start, name in enumerate(path):
+            with contextlib.suppress(KeyError, AttributeError):
+                return functools.reduce(getattr, path[start + 1 :], space[name])
+    return None
+
+
+def _with_text(error: Exception) -> Exception:
+    """Give an exception the text from the server if its own `__str__` needs an attribute that can't be sent."""
+    try:
+        str(error)
+    except Exception:
+        kind = type(error)
+        plain = copy.copy(error)
+        methods = {"__str__": Exception.__str__, "__reduce__": lambda _: (_with_text, (plain,))}
+        error.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, **methods})
+    return error
+
+
+class Parameter(msgspec.Struct, frozen=True, array_like=True):
+    """
+    A parameter of a method.
+
+    :ivar default: the encoded default, or None if there is none.
+    """
+
+    name: str
+    type: Description
+    default: bytes | None
+
+
+def tags_of(name: str, parameters: tuple[Parameter, ...]) -> dict[int, str]:
+    """Return the tags of a method's calls, by the number of arguments that the caller passes."""
+    required = [count for count, each in enumerate(parameters, 1) if each.default is None]
+    tags = {}
+    for count in range(max(required, default=0), len(parameters) + 1):
+        types = msgspec.json.encode([(each.name, each.type) for each in parameters[:count]])
+        tags[count] = f"{name}/{count}/{zlib.crc32(types):08x}"
+    return tags
+
+
+@attrs.frozen
+class Signature:
+    """
+    What calls of a method look like.
+
+    :ivar is_command: whether it is a command, and not a query.
+    :ivar signature: the parameters without `self`.
+    :ivar names: their names.
+    :ivar keywords: the names of those that must be passed by name. They are the last ones.
+    :ivar types: the parameters' types, as annotated.
+    :ivar parameters: descriptions of the parameters.
+    :ivar calls: for each number of arguments, a type that encodes as a call, and its codec.
+    :ivar result: for results.
+    :ivar check: see `before_sending`.
+    :ivar equal: the parameter that `arrives_equal`, or an empty text.
+    :ivar plain_counts: with so many positional arguments, the type of a call binds them as the method does, and the
+        call needs nothing but `encode_plain`.
+    """
+
+    is_command: bool
+    signature: inspect.Signature
+    names: tuple[str, ...]
+    keywords: tuple[str, ...]
+    types: tuple[Any, ...]
+    parameters: tuple[Parameter, ...]
+    calls: dict[int, tuple[type[msgspec.Struct], Codec]]
+    result: Codec
+    check: Callable[..., object] | None = None
+    equal: str = ""
+    plain_counts: frozenset[int] = frozenset()
+
+
+@functools.cache
+def signature_of(method: Method) -> Signature:
+    """
+    Return the signature of a command or query.
+
+    :raises TypeError: a parameter has no type, or one that can't be encoded. The message names the method.
+    """
+    as_command = is_command(method)
+    try:
+        if inspect.iscoroutinefunction(method):
+            raise TypeError("write `def` instead of `async def`; a machine can't wait for anything")
+        types = typing.get_type_hints(method, include_extras=True)
+        signature = inspect.signature(method)
+        parameters = [*signature.parameters.values()][1:]
+        described = tuple(_parameter(parameter, types) for parameter in parameters)
+        names = tuple(parameter.name for parameter in parameters)
+        kinds = tuple(types[name] for name in names)
+        tags = getattr(method, "txraft_tags", None) or tags_of(method.__name__, described)
+        calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
+        about = Signature(
+            as_command,
+            signature.replace(parameters=parameters),
+            names,
+            tuple(parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY),
+            kinds,
+            described,
+            {count: (call, Codec(call)) for count, call in calls.items()},
+            Codec(exact(types.get("return", Any), keep_ints=False)),
+            getattr(method, "txraft_check", None),
+            getattr(method, "txraft_equal", ""),
+        )
+        return attrs.evolve(about, plain_counts=_plain_counts(about))
+    except (TypeError, NameError) as error:
+        raise TypeError(f"{_name(method)}: {error}") from None
+
+
+def _plain_counts(about: Signature) -> frozenset[int]:
+    if about.check or about.equal or not all(codec.is_plain for _, codec in about.calls.values()):
+        return frozenset()
+    unnamed = sum(each.kind is each.POSITIONAL_ONLY for each in about.signature.parameters.values())
+    return frozenset(range(unnamed, len(about.names) - len(about.keywords) + 1))
+
+
+@functools.cache
+def probe_of(method: Method) -> Method:
+    """
+    Return a query that has the tag of a method's shortest call, and no arguments.
+
+    So it never runs. It raises `UpgradePending` if the version in force doesn't have that call, and else another error.
+    """
+
+    def probe(self: object) -> None: ...
+
+    tags = tags_of(method.__name__, signature_of(method).parameters)
+    vars(probe).update(txraft_kind="query", txraft_tags={0: tags[min(tags)]})
+    return probe
+
+
+def call_type(tag: str, names: tuple[str, ...], types: tuple[Any, ...]) -> type[msgspec.Struct]:
+    """Return a type that encodes as a call with this tag. It has a field for each argument."""
+    name, count, _ = tag.split("/")
+    fields = [*zip(names, types, strict=True)][: int(count)]
+    return msgspec.defstruct(name, fields, tag=tag, array_like=True, forbid_unknown_fields=True, frozen=True)
+
+
+def _parameter(parameter: inspect.Parameter, types: dict[str, Any]) -> Parameter:
+    name = parameter.name
+    if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+        raise TypeError(f"{parameter} can't be sent; use a parameter that is a list or a dict")
+    if name not in types:
+        raise TypeError(f"the parameter {name} has no type; write for example {name}: int")
+    codec = Codec(types[name])
+    default = None if parameter.default is parameter.empty else codec.encode(parameter.default)
+    return Parameter(name, describe(types[name]), default)
+
+
+def _name(method: object) -> str:
+    return str(getattr(method, "__qualname__", repr(method)))

@@ -1,0 +1,130 @@
+"""
+Calls of a client whose class is newer than the version in force.
+
+The tag of a call depends on the types of its parameters. So the servers refuse each call of a method whose types have
+grown, and send the parameters that they have. If the values fit those, the client sends the call again as the older
+class would have sent it. The servers need no rule for this, so they all do the same whatever their class is.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import Any
+
+import msgspec
+
+from txraft.typed.calls.methods import Method, Parameter, signature_of, tags_of, unwrap, wrap
+from txraft.typed.values.encoding import LONG, Codec, sorted_items
+from txraft.typed.values.types import Description, reads
+
+METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
+"""For each method of the version in force: whether it is a command, and its parameters."""
+
+_SEQUENCES = {"list": list, "set": set, "frozenset": frozenset, "vartuple": tuple, "tuple": tuple}
+_any = Codec(Any)
+
+
+class _Unknown(Exception):
+    """The older type has no such value."""
+
+
+def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
+    """
+    Return a call as the version in force has it. Return empty bytes if that can't mean the same.
+
+    :param methods: see `METHODS`.
+    """
+    about = signature_of(method)
+    try:
+        is_command, old = METHODS.decode(methods)[method.__name__]
+        values = _arguments(method, unwrap(call) or call)
+        pairs = [*zip(about.parameters[: len(old)], old, strict=True)]
+        if is_command != about.is_command or not all(_is_wider(*pair) for pair in pairs):
+            return b""
+        added = zip(values[len(old) :], [*about.signature.parameters.values()][len(old) :], strict=False)
+        if not all(_is_same(value, parameter.default) for value, parameter in added):
+            return b""
+        narrowed = [_narrow(value, each.type, {}) for value, each in zip(values, old, strict=False)]
+        tag = tags_of(method.__name__, old)[len(narrowed)]
+    except (_Unknown, KeyError, ValueError, TypeError):
+        return b""
+    data = _any.encode_exactly([tag, *narrowed], may_be_json=False)
+    return wrap(method, data) if data[:2] == LONG else data
+
+
+def _arguments(method: Method, call: bytes) -> tuple[Any, ...]:
+    for _, codec in signature_of(method).calls.values():
+        try:
+            return msgspec.structs.astuple(codec.decode_exactly(call))
+        except ValueError:
+            continue  # It has another number of arguments.
+    raise _Unknown
+
+
+def _is_wider(new: Parameter, old: Parameter) -> bool:
+    return new.name == old.name and reads(new.type, old.type) and old.default in (None, new.default)
+
+
+def _is_same(value: object, other: object) -> bool:
+    return type(value) is type(other) and value == other
+
+
+def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> object:
+    """
+    Return something that encodes as `value` does in the older type.
+
+    :param outer: the records around this value, by name.
+    :raises _Unknown: that type doesn't have the value.
+    """
+    match outer.get(old, old) if isinstance(old, str) else old:
+        case str(name) if name.partition("(")[0] in ("any", "none" if value is None else type(value).__name__.lower()):
+            return value
+        case ["|", *alternatives]:
+            for each in alternatives:
+                try:
+                    return _narrow(value, each, outer)
+                except _Unknown:
+                    continue
+        case ["one of", *values]:
+            if any(_is_same(value.value if isinstance(value, enum.Enum) else value, each) for each in values):
+                return value
+        case ["row", name, *_] if name.partition(" ")[0] == type(value).__name__:
+            return value  # Versions can't change a row.
+        case ["record", name, *fields] as record:
+            if isinstance(value, dict) or name.partition(" ")[0] == type(value).__name__:
+                return _narrow_record(value, fields, outer | {name: record})
+        case [str(name), keys, items] if name.startswith("dict") and type(value) is dict:
+            return {_key(key, keys, outer): _narrow(item, items, outer) for key, item in value.items()}
+        case [str(name), *inner] if type(value) is _SEQUENCES.get(name.partition("(")[0]):
+            ordered = sorted_items(value) if isinstance(value, set | frozenset) else value
+            kinds = inner if name == "tuple" else inner * len(value)
+            return [_narrow(item, kind, outer) for item, kind in zip(ordered, kinds, strict=True)]
+    raise _Unknown
+
+
+def _key(key: object, old: Description, outer: dict[str, Description]) -> object:
+    """A key stays hashable, so it can't lose a field."""
+    if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(key):
+        raise _Unknown
+    return key
+
+
+def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Description]) -> dict[str, object]:
+    """Leave out the new fields, which must have their defaults."""
+    kinds = {name: kind for name, kind, _ in fields}
+    narrowed: dict[str, object] = {}
+    if isinstance(record, dict):
+        return {key: _narrow(item, kinds[key], outer) for key, item in record.items()}
+    is_struct = isinstance(record, msgspec.Struct)
+    if is_struct and record.__struct_config__.tag_field:
+        narrowed[record.__struct_config__.tag_field] = record.__struct_config__.tag
+    field: Any
+    for field in msgspec.structs.fields(record) if is_struct else dataclasses.fields(record):
+        key, value = field.encode_name if is_struct else field.name, getattr(record, field.name)
+        if key in kinds:
+            if value is not msgspec.UNSET:
+                narrowed[key] = _narrow(value, kinds[key], outer)
+        elif not _is_same(value, field.default_factory() if callable(field.default_factory) else field.default):
+            raise _Unknown
+    return narrowed

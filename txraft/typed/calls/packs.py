@@ -1,0 +1,66 @@
+"""
+Packs: several calls of one client as one command, with one entry of the log, one place in the session and one answer.
+
+Most of the cost of a short call is in what surrounds it, and the calls of a pack share that. Each still runs as a
+command of its own would: with its own outcome, random numbers and transaction.
+
+A pack is `PACK`, then a msgpack array with each call as bytes. Its answer is such an array with their outcomes. An
+outcome that was too long for the session is `NOT_KEPT`, and a text follows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from txraft.typed.calls.prefixes import PACK
+
+NOT_KEPT = b"~"
+MAX_OUTCOME_BYTES = (64 << 10) - 5
+"""What a session keeps for a call that travels alone. All servers must keep the same, so never change this."""
+_TOO_LONG = NOT_KEPT + b"the command was carried out, but a result that takes more than 65536 bytes cannot be kept"
+
+MAX_PACK_CALLS = 128
+MAX_PACK_BYTES = 64 << 10
+MAX_PACK_US = 2000
+"""
+A server applies a pack without a break, while heartbeats wait. So its calls are expected to take at most so many
+microseconds together, which is a fifth of the default `apply_slice_ms`.
+"""
+
+OVERHEAD_BYTES = 5
+"""A pack has at most so many bytes of its own, and as many more for each call."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+def encode_pack(calls: Sequence[bytes]) -> bytes:
+    """Return the command that has these calls."""
+    return PACK + _encode(calls)
+
+
+def calls_in(command: bytes) -> list[bytes]:
+    """Return the calls of a pack, or nothing if the command isn't a pack of at most `MAX_PACK_CALLS`."""
+    calls = _items(command[len(PACK) :]) if command.startswith(PACK) else []
+    return calls if len(calls) <= MAX_PACK_CALLS else []
+
+
+def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
+    """Return the answer to a pack. Each outcome has its own limit, so a long one costs the other calls nothing."""
+    if max(map(len, outcomes), default=0) > MAX_OUTCOME_BYTES:
+        outcomes = [each if len(each) <= MAX_OUTCOME_BYTES else _TOO_LONG for each in outcomes]
+    return _encode(outcomes)
+
+
+def outcomes_in(answer: bytes) -> list[bytes]:
+    """Return the outcomes in the answer to a pack, or nothing if it isn't such an answer."""
+    return _items(answer)
+
+
+def _items(data: bytes) -> list[bytes]:
+    try:
+        return _decode(data)
+    except (ValueError, msgspec.DecodeError):
+        return []

@@ -1,0 +1,276 @@
+"""
+What a client and a server say to each other, on the port for typed state machines.
+
+Each message is one frame (`txraft.formats.framing`) with a msgpack array. Its first item is the message's type. Many
+messages may travel in one frame, as `Requests` or `Replies`, if both sides know that: an earlier version doesn't.
+
+The client first says `Hello`, and may repeat it at any time. It numbers its other requests, and may send many of them
+before the first reply. Replies may come in any order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Any, Generic, TypeVar, cast
+
+import msgspec
+
+from txraft.errors import ProtocolError
+from txraft.formats.framing import FramingError, Splitter, frame
+
+VERSION = 1
+DEFAULT_PORT = 29921
+
+MAX_PENDING = 4096
+MAX_PENDING_BYTES = 4 << 20
+"""A client sends no further request while so many are pending. One request may be larger."""
+
+MAX_JOINED_BYTES = 1 << 20
+"""Above this size, messages aren't joined, as it would help little. For a server, `max_command_bytes` counts, too."""
+JOINED_OVERHEAD_BYTES = 80
+"""A joined request is at most this much longer than the command or the query in it."""
+
+MAX_WATCHES = 10_000
+MAX_WATCH_BYTES = 4096
+"""A client has at most so many watches at a time, and the query of each is at most so long."""
+
+MAX_RESULT_BYTES = 64 << 20
+MAX_OVERHEAD_BYTES = 1024
+"""A frame is at most this much longer than the command, the query or the result in it."""
+
+
+class _Message(msgspec.Struct, array_like=True, gc=False):
+    pass
+
+
+class Hello(_Message, tag=0):
+    """
+    The client speaks this version of the protocol. `joins`: it also understands `Replies`.
+
+    `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`.
+    """
+
+    version: int
+    joins: bool = False
+    user: str = ""
+    password: str = ""
+    packs: bool = False
+
+
+class Open(_Message, tag=1):
+    """Open a session."""
+
+    id: int
+
+
+class Command(_Message, tag=2):
+    """Carry out a command in a session. See `RaftNode.propose_in_session`."""
+
+    id: int
+    session: str
+    sequence: int
+    lowest: int
+    body: bytes
+
+
+class Pack(Command, tag=7):
+    """
+    A command whose body has several calls, see `txraft.typed.calls.packs`. A client begins one only after `Costs`.
+    """
+
+
+class Query(_Message, tag=3):
+    """Answer a linearizable read."""
+
+    id: int
+    body: bytes
+
+
+class StaleQuery(_Message, tag=8):
+    """
+    Answer a query from this server's own state, if that is at most so old. See `txraft.node.requests.stale`.
+
+    Only a server with `Welcome.answers_stale` understands it.
+    """
+
+    id: int
+    body: bytes
+    max_age_ms: int
+
+
+class Watch(_Message, tag=4):
+    """
+    Answer a linearizable read as soon as the answer isn't the one that the client has seen.
+
+    `seen` is the `digest` of that answer, or empty. If the answer is still the same, the server first says `Unchanged`.
+    """
+
+    id: int
+    request: bytes
+    seen: bytes
+
+
+class Forget(_Message, tag=5):
+    """End a `Watch`. The server refuses it, unless its result is already on the way."""
+
+    id: int
+
+
+class Requests(_Message, tag=6):
+    """Several requests in one frame. This costs both sides much less than a frame for each."""
+
+    messages: list[Command | Pack | Query]
+
+
+Request = Hello | Open | Command | Pack | Query | StaleQuery | Watch | Forget
+
+JOINABLE = (Command, Query)
+"""The requests that may travel in `Requests`."""
+
+
+class Welcome(_Message, tag=0):
+    """
+    The answer to `Hello`.
+
+    `servers` has the addresses at which the cluster's servers serve clients, as far as they are known. `leader` is the
+    leader's, if another server leads and its address is known; else it is empty. Longer commands and queries than
+    `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
+    why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
+    cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
+    """
+
+    version: int
+    servers: tuple[str, ...]
+    leader: str
+    max_command_bytes: int
+    joins: bool = False
+    no_commands: str = ""
+    no_queries: str = ""
+    cluster_id: str | None = None
+    answers_stale: bool = False
+
+
+class Opened(_Message, tag=1):
+    """The session is open. A command's sequence must be less than `window` ahead of `lowest`."""
+
+    id: int
+    session: str
+    window: int
+
+
+class Result(_Message, tag=2, omit_defaults=True):
+    """
+    What the state machine returned for a command or a query.
+
+    If the version in force doesn't have the call, `methods` describes those that it has. See
+    `txraft.typed.calls.narrowing`.
+    """
+
+    id: int
+    outcome: bytes
+    methods: bytes = b""
+
+
+class Reason(IntEnum):
+    """Why a request has no result."""
+
+    NOT_LEADER = 0
+    """Nothing was done. Ask the server at `Refused.leader`, or any other if that is empty."""
+    OVERLOADED = 1
+    """Nothing was done. Repeat the request later."""
+    SESSION_EXPIRED = 2
+    """Nothing was done. Open a new session."""
+    OUTCOME_UNKNOWN = 3
+    """The command may or may not be carried out. Repeat it in its session."""
+    RESULT_LOST = 4
+    """The command may have been carried out, but there will never be a result."""
+    REFUSED = 5
+    """Nothing was done, and repeating the request doesn't help."""
+
+
+class Refused(_Message, tag=3):
+    """The request has no result. `text` says why, for people."""
+
+    id: int
+    reason: Reason
+    text: str
+    leader: str = ""
+
+
+class Unchanged(_Message, tag=4):
+    """The client knows the answer to its `Watch`. The result follows when the answer changes."""
+
+    id: int
+
+
+class Replies(_Message, tag=5):
+    """Several replies in one frame."""
+
+    messages: list[Result | Refused]
+
+
+class Costs(_Message, tag=6):
+    """
+    The cluster takes packs. A server says so, again and again, to a client that sends several commands at a time.
+
+    `call_us` has the microseconds that a call has lately taken, by the name of each command that has run on the server.
+    """
+
+    call_us: dict[str, int]
+
+
+Reply = Welcome | Opened | Result | Refused | Unchanged | Costs
+
+T = TypeVar("T")
+_encoder = msgspec.msgpack.Encoder()
+
+
+def digest(outcome: bytes) -> bytes:
+    """Return what `Watch.seen` says for this outcome."""
+    return blake2b(outcome, digest_size=16).digest()
+
+
+def encode(message: Request | Reply | Requests | Replies) -> bytes:
+    """Return the frame with a message."""
+    return frame(_encoder.encode(message))
+
+
+def encode_all(messages: Sequence[Request | Reply], size: int, max_bytes: int = MAX_JOINED_BYTES) -> bytes:
+    """
+    Return the frames with these messages, for a receiver that `joins`. Long messages get a frame each.
+
+    :param messages: only commands and queries, or only results and refusals.
+    :param size: how long the commands, queries or results in them are together.
+    """
+    if len(messages) == 1 or size + len(messages) * JOINED_OVERHEAD_BYTES > max_bytes:
+        return b"".join(map(encode, messages))
+    kind: Any = Requests if isinstance(messages[0], JOINABLE) else Replies
+    return encode(kind(messages))
+
+
+class Reader(Generic[T]):
+    """Reads the messages of one stream. `kind` is `Request` or `Reply`, and `max_bytes` limits a frame."""
+
+    def __init__(self, kind: Any, max_bytes: int) -> None:
+        self._splitter = Splitter(max_bytes)
+        self._decoder = msgspec.msgpack.Decoder(kind | (Requests if kind == Request else Replies))
+
+    def feed(self, data: bytes) -> list[T]:
+        """
+        Add a chunk of the stream. Return the messages that are complete now.
+
+        :raises ProtocolError: the stream is broken, and can't be used any more.
+        """
+        messages: list[T] = []
+        try:
+            for payload in self._splitter.feed(data):
+                message = self._decoder.decode(payload)
+                if isinstance(message, Requests | Replies):
+                    messages += cast(list[T], message.messages)
+                else:
+                    messages.append(message)
+        except (FramingError, msgspec.MsgspecError, RecursionError) as error:
+            raise ProtocolError(str(error)) from error
+        return messages

@@ -1,0 +1,1 @@
+"""Typed machines for callers without the class: their description, and the mapping to JSON."""

@@ -1,0 +1,125 @@
+"""
+A cluster's methods, for a client that doesn't have the class.
+
+A server that refuses an unknown call sends the parameters of all active methods; see `txraft.typed.calls.narrowing`.
+This module makes types from them that encode like the real ones. The servers check the rest, such as limits.
+"""
+
+from __future__ import annotations
+
+import ast
+import datetime as dt
+import functools
+import inspect
+import operator
+from collections.abc import Iterator, Mapping
+from decimal import Decimal
+from typing import Any, Literal
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.typed.calls.methods import Parameter, tags_of
+from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.json.description import MethodInfo, ParameterInfo
+from txraft.typed.values.encoding import Codec
+from txraft.typed.values.types import Description
+
+UNKNOWN_CALL = msgspec.msgpack.encode(["/0/00000000"])
+"""A query that no machine has."""
+
+_SCALARS = (bool, int, float, str, bytes, bytearray, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
+_NAMED: dict[str, Any] = {kind.__name__.lower(): kind for kind in (*_SCALARS, list, set, frozenset, dict, tuple)}
+_NAMED |= {"none": type(None), "memoryview": bytes, "frozendict": dict}
+
+
+class ActiveMethods(Mapping[str, MethodInfo]):
+    """
+    The commands and queries by name. They have no docstrings, and their results have the type `Any`.
+
+    :param methods: see `METHODS`.
+    """
+
+    def __init__(self, methods: bytes) -> None:
+        self._described = METHODS.decode(methods)
+        self._made: dict[str, MethodInfo] = {}
+
+    def __getitem__(self, name: str) -> MethodInfo:
+        if name not in self._made:
+            self._made[name] = _method(name, *self._described[name])
+        return self._made[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._described
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._described)
+
+    def __len__(self) -> int:
+        return len(self._described)
+
+
+def _method(name: str, is_command: bool, described: tuple[Parameter, ...]) -> MethodInfo:
+    def function(*args: object) -> None: ...
+
+    parameters = tuple(map(_parameter, described))
+    # All are positional, so that they keep their order. Those with a default come last in a call.
+    required = max((count for count, each in enumerate(parameters, 1) if each.is_required), default=0)
+    defaults = [inspect.Parameter.empty] * (required + 1) + [each.default for each in parameters[required:]]
+    names = ["self", *(each.name for each in parameters)]
+    signature = inspect.Signature(
+        [
+            inspect.Parameter(each, inspect.Parameter.POSITIONAL_ONLY, default=default)
+            for each, default in zip(names, defaults, strict=True)
+        ]
+    )
+    function.__name__ = function.__qualname__ = name
+    function.__annotations__ = {each.name: each.annotation for each in parameters}
+    kind = "command" if is_command else "query"
+    vars(function).update(__signature__=signature, txraft_kind=kind, txraft_tags=tags_of(name, described))
+    return MethodInfo(name, name.rpartition(".")[0], is_command, "", parameters, Any, function)
+
+
+def _parameter(described: Parameter) -> ParameterInfo:
+    annotation = _type_of(described.type, {})
+    default = None if described.default is None else Codec(annotation).decode(described.default)
+    kind = kinds.type_info(annotation)
+    return ParameterInfo(described.name, annotation, kind, described.default is None, default, False)
+
+
+def _type_of(description: Description, outer: dict[str, Any]) -> Any:
+    """:param outer: the records around this type, by name."""
+    match description:
+        case str(name):
+            return outer.get(name) or _NAMED.get(name.partition("(")[0], Any)
+        case ["one of", *values]:
+            return Literal[tuple(values)]
+        case ["|", *alternatives]:
+            return functools.reduce(operator.or_, [_type_of(each, outer) for each in alternatives])
+        case ["record" | "row" as form, name, *fields]:
+            return _record(name, fields, form == "row", outer)
+    name, inner = description[0].partition("(")[0], [_type_of(each, outer) for each in description[1:]]
+    return tuple[inner[0], ...] if name == "vartuple" else _NAMED[name][*inner]  # type: ignore[valid-type]
+
+
+def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str, Any]) -> Any:
+    """The defaults are unknown here. The servers fill in those of a record, but a row needs all its items."""
+    title, _, tag = name.partition(" tagged ")
+    names = {f"field{number}": each for number, (each, _, _) in enumerate(fields)}
+    record = msgspec.defstruct(
+        title,
+        [
+            (key, Any) if is_required or is_row else (key, Any, msgspec.UNSET)
+            for key, (_, _, is_required) in zip(names, fields, strict=True)
+        ],
+        rename=names,
+        tag=ast.literal_eval(tag) if tag else None,
+        array_like=is_row,
+        kw_only=True,
+        frozen=True,
+    )
+    # Only now, since a record may contain itself.
+    for key, (_, kind, _) in zip(names, fields, strict=True):
+        record.__annotations__[key] = _type_of(kind, outer | {name: record})
+    return record

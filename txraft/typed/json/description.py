@@ -1,0 +1,210 @@
+"""
+The commands and queries that a cluster has now, for callers without the class: `raftctl call`, HTTP and the dashboard.
+
+`txraft.typed.json.json_calls` calls these methods, and `txraft.typed.json.json_schemas` has their schemas.
+"""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+import re
+import typing
+from collections.abc import Callable, Iterable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import attrs
+from msgspec import inspect as kinds
+
+from txraft.typed.calls.methods import Parameter, signature_of, tags_of
+from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.json.json_values import dumps, printable, readable
+from txraft.typed.model.parts import LEADER, Part, layout_of
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.values.generics import class_of
+from txraft.typed.versions.schemas import InForce
+
+
+class UnknownMethod(Exception):
+    """The active version has no command or query of this name. The message suggests similar names."""
+
+
+@attrs.frozen
+class ParameterInfo:
+    """
+    A parameter of a command or query.
+
+    :ivar kind: what msgspec says of the annotation.
+    :ivar default: None if the parameter is required.
+    :ivar is_keyword: whether it must be passed by name.
+    """
+
+    name: str
+    annotation: Any
+    kind: kinds.Type
+    is_required: bool
+    default: Any
+    is_keyword: bool
+
+    @property
+    def type_text(self) -> str:
+        """The type as people write it, such as `list[Item] | None`."""
+        return type_text(self.annotation)
+
+    def __str__(self) -> str:
+        return f"{self.name}: {self.type_text}" + ("" if self.is_required else f" = {readable(dumps(self.default))}")
+
+
+@attrs.frozen(eq=False)
+class MethodInfo:
+    """
+    A command or query.
+
+    :ivar name: with the path of its part, such as `mails.put`.
+    :ivar part: that path. Empty for the class's own methods.
+    :ivar doc: the docstring; may be empty.
+    :ivar result: the annotation of the result.
+    :ivar function: for `txraft.typed.calls.methods`.
+    :ivar older: for `txraft.typed.calls.narrowing`, if the active version has other parameters than this server's
+        class.
+    """
+
+    name: str
+    part: str
+    is_command: bool
+    doc: str
+    parameters: tuple[ParameterInfo, ...]
+    result: Any
+    function: Callable[..., Any]
+    older: bytes = b""
+
+    @property
+    def summary(self) -> str:
+        """The first paragraph of the docstring, as one line."""
+        return " ".join(self.doc.partition("\n\n")[0].split())
+
+    @property
+    def signature(self) -> str:
+        """Such as `deposit(account: str, amount: int = 1) -> int`. Defaults are JSON."""
+        texts = [*map(str, self.parameters)]
+        if keywords := sum(each.is_keyword for each in self.parameters):
+            texts.insert(-keywords, "*")
+        return f"{self.name}({', '.join(texts)}) -> {type_text(self.result)}"
+
+
+@attrs.frozen(eq=False)
+class MachineInfo:
+    """
+    The active version of a machine.
+
+    :ivar name: that of the class.
+    :ivar version: 0 before the cluster has one. The methods are then those of this server's class.
+    :ivar methods: by name, in the order of the source. Those of parts come last.
+    :ivar parts: the name of each active part's class, by path.
+    """
+
+    name: str
+    doc: str
+    version: int
+    methods: dict[str, MethodInfo]
+    parts: dict[str, str]
+
+    def method(self, name: str, among: Iterable[str] | None = None) -> MethodInfo:
+        """
+        Return the method of this name.
+
+        :param among: only these names count, also for suggestions.
+        :raises UnknownMethod: there is none.
+        """
+        names = self.methods if among is None else among
+        if name in names and name in self.methods:
+            return self.methods[name]
+        raise UnknownMethod(f"{self.name} has no command or query {quoted(name)}{suggestion(name, names)}")
+
+
+_known: WeakKeyDictionary[TypedStateMachine, tuple[InForce | None, Any, MachineInfo]] = WeakKeyDictionary()
+
+
+def describe_machine(replica: TypedStateMachine) -> MachineInfo:
+    """Return what clients may call now. Ask for each request: it is the same object until another version is active."""
+    known = _known.get(replica)
+    if known is None or known[0] is not replica.in_force or known[1] != replica.running_class:
+        known = _known[replica] = replica.in_force, replica.running_class, _describe(replica)
+    return known[2]
+
+
+def _describe(replica: TypedStateMachine) -> MachineInfo:
+    kind, in_force = replica.running_class, replica.in_force
+    parts = {path: part for path, part in layout_of(kind).parts.items() if path in replica.parts}
+    methods = {}
+    for path, part in parts.items():
+        active = in_force.schemas[path].methods if in_force else None
+        for name in _in_source_order(part):
+            if not name.startswith(LEADER) and (active is None or name in active):
+                methods[part.full(name)] = _method(part, name, active[name].parameters if active else None)
+    classes = {path: part.machine.__name__ for path, part in parts.items() if path}
+    return MachineInfo(class_of(kind).__name__, own_doc(class_of(kind)), replica.version_in_force, methods, classes)
+
+
+def _in_source_order(part: Part) -> list[str]:
+    order = [*dict.fromkeys(name for each in reversed(part.machine.__mro__) for name in vars(each))]
+    return sorted(part.methods, key=lambda name: order.index(name) if name in order else len(order))
+
+
+def _method(part: Part, name: str, active: tuple[Parameter, ...] | None) -> MethodInfo:
+    function, full = part.methods[name], part.full(name)
+    about = signature_of(function)
+    active = about.parameters if active is None else active
+    parameters = tuple(
+        ParameterInfo(
+            own.name,
+            annotation,
+            kinds.type_info(annotation),
+            each.default is None,
+            None if each.default is None else own.default,
+            own.name in about.keywords,
+        )
+        for own, annotation, each in zip(about.signature.parameters.values(), about.types, active, strict=False)
+    )
+    is_same = tags_of(full, active) == tags_of(full, about.parameters)
+    older = b"" if is_same else METHODS.encode({full: (about.is_command, active)})
+    result = typing.get_type_hints(function, include_extras=True).get("return", Any)
+    doc = inspect.cleandoc(function.__doc__ or "")
+    return MethodInfo(full, part.path, about.is_command, doc, parameters, result, function, older)
+
+
+def own_doc(kind: type) -> str:
+    """Return the docstring that the author of a class wrote. Python invents one for a dataclass or a named tuple."""
+    doc = vars(kind).get("__doc__") or ""
+    return "" if doc.startswith(f"{kind.__name__}(") or doc == kind.__name__ else inspect.cleandoc(doc)
+
+
+def type_text(annotation: Any) -> str:
+    """Return an annotation as people write it: without modules, and without what `Annotated` adds."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is typing.Annotated:
+        return type_text(arguments[0])
+    if origin is typing.Literal:
+        return " | ".join(readable(dumps(each)) for each in arguments)
+    if origin is typing.Union or isinstance(annotation, type(int | str)):
+        return " | ".join(map(type_text, arguments))
+    if origin is not None and arguments:
+        return f"{type_text(origin)}[{', '.join(map(type_text, arguments))}]"
+    if annotation in (None, type(None), ...):
+        return "..." if annotation is ... else "None"
+    return str(getattr(annotation, "__name__", re.sub(r"\w+\.", "", str(annotation))))
+
+
+def quoted(name: str) -> str:
+    """Return a name that a caller has sent, for a message. It is short, and safe for a terminal."""
+    return f'"{printable(name[:80])}{"..." if name[80:] else ""}"'
+
+
+def suggestion(name: str, names: Iterable[str]) -> str:
+    """Return the end of a message about a mistyped name: similar names, or all of them if there are few."""
+    names, name = [*names], name[:80]
+    close = [each for each in names if name in each.split(".")] or difflib.get_close_matches(name, names)
+    if close:
+        return printable(f"; did you mean {' or '.join(close[:5])}?")
+    return printable(f"; there is {', '.join(names)}") if 0 < len(names) <= 12 else ""

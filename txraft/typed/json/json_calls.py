@@ -1,0 +1,239 @@
+"""Calls from JSON or from texts, outcomes as JSON, and calls as people read them. `docs/json.md` has the mapping."""
+
+from __future__ import annotations
+
+import datetime as dt
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from txraft.errors import CommandFailed
+from txraft.typed.calls.methods import decode_outcome, encode_call, error_in, error_parts, signature_of, unwrap
+from txraft.typed.calls.narrowing import narrow
+from txraft.typed.calls.packs import calls_in
+from txraft.typed.calls.prefixes import FROM_LEADER
+from txraft.typed.json.description import MethodInfo, ParameterInfo, quoted, suggestion
+from txraft.typed.json.json_types import Mismatch, from_json, from_text
+from txraft.typed.json.json_values import dumps, printable, readable
+from txraft.typed.model.machine import EPOCH
+from txraft.typed.model.parts import LEADER
+from txraft.typed.values.encoding import Codec, is_deep
+
+MAX_SHOWN_BYTES = 16 << 10
+"""Of a longer call, only the name and the size are shown."""
+
+_any, _call = Codec(Any), Codec(list[Any])
+# An array in msgpack or in JSON, and the tag, which is its first item.
+_BEGINNING = re.compile(
+    r'(?:(?:[\x91-\x9f]|\xdc..)(?:[\xa0-\xbf]|\xd9.)|\xc1\[")([\w.:\x80-\xff]+)/(?:\d+/[0-9a-f]{8}|long)', re.DOTALL
+)
+_TAG = re.compile(rf"((?:[^\W\d]\w*\.)*(?:{LEADER})?[^\W\d]\w*)/(\d{{1,4}})/[0-9a-f]{{8}}")
+
+
+class WrongArguments(Exception):
+    """
+    The arguments don't fit the method, so nothing was sent. The message names the argument, and is safe to print.
+
+    :ivar argument: the parameter's name. Empty if the error isn't about a single one.
+    """
+
+    def __init__(self, message: str, argument: str = "") -> None:
+        super().__init__(message)
+        self.argument = argument
+
+
+class MethodRaised(Exception):
+    """
+    The command or query has run, and raised an exception. What a command had changed before stays.
+
+    :ivar name: the name of the exception's class, without its module.
+    :ivar message: its text, as it is.
+    :ivar attributes: its attributes that are numbers, texts or bytes. `dumps` writes them.
+    :ivar notes: such as the lines that raised it. They are for operators, and not for a client of another party.
+    """
+
+    def __init__(self, name: str, message: str, attributes: dict[str, Any], notes: list[str]) -> None:
+        super().__init__(f"{name}: {message}" if message else name)
+        self.name, self.message, self.attributes, self.notes = name, message, attributes, notes
+
+
+class WrongResult(Exception):
+    """The command or query has run, but its result doesn't have the annotated type. That is a bug in the class."""
+
+
+def call_from_json(method: MethodInfo, arguments: object) -> bytes:
+    """
+    Return the bytes of a call. This server acts as the client, so it runs the method's `before_sending` check.
+
+    :param arguments: a JSON object with the arguments by name, best from `json_values.loads`.
+    :raises WrongArguments:
+    """
+    if not isinstance(arguments, dict):
+        raise WrongArguments(f"the arguments must be a JSON object with their names, for {method.signature}")
+    values = {}
+    for name, value in arguments.items():
+        parameter = _parameter(method, name)
+        try:
+            values[name] = from_json(value, parameter.annotation, parameter.kind)
+        except Mismatch as error:
+            raise WrongArguments(f"{name}{error.where}: {error}", name) from None
+    for each in method.parameters:
+        if each.is_required and each.name not in values:
+            raise WrongArguments(f"{each.name} is missing, for {method.signature}", each.name)
+    call = _encode(method, values)
+    # If the active version lacks one of the values, the servers say so.
+    return (method.older and narrow(method.function, call, method.older)) or call
+
+
+def arguments_from_texts(
+    method: MethodInfo, named: Iterable[tuple[str, str]], positional: Sequence[str] = (), by_hand: bool = False
+) -> dict[str, Any]:
+    """
+    Return the arguments for `call_from_json` that texts stand for, as from a query string or a shell.
+
+    :param by_hand: see `json_types.from_text`.
+    :raises WrongArguments:
+    """
+    places = [each.name for each in method.parameters if not each.is_keyword]
+    if len(positional) > len(places):
+        raise WrongArguments(f"{quoted(positional[len(places)])} is one argument too many, for {method.signature}")
+    arguments = {}
+    for name, text in [*zip(places, positional, strict=False), *named]:
+        parameter = _parameter(method, name)
+        if name in arguments:
+            raise WrongArguments(f"{name} is given twice", name)
+        try:
+            arguments[name] = from_text(text, parameter.kind, by_hand)
+        except Mismatch as error:
+            raise WrongArguments(f"{name}: {error}", name) from None
+    return arguments
+
+
+def _parameter(method: MethodInfo, name: str) -> ParameterInfo:
+    for each in method.parameters:
+        if each.name == name:
+            return each
+    advice = suggestion(name, [each.name for each in method.parameters])
+    raise WrongArguments(f"{method.name} has no parameter {quoted(name)}{advice}", printable(name[:80]))
+
+
+def _encode(method: MethodInfo, values: dict[str, Any]) -> bytes:
+    count = max((count for count, each in enumerate(method.parameters, 1) if each.name in values), default=0)
+    args = tuple(values.get(each.name, each.default) for each in method.parameters[:count] if not each.is_keyword)
+    kwargs = {name: values[name] for name in signature_of(method.function).keywords if name in values}
+    try:
+        return encode_call(method.function, args, kwargs)
+    except BaseException as error:
+        # The method's own check may raise anything. One that was written for a script may even call `sys.exit`.
+        why = str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
+        raise WrongArguments(printable(why)) from None
+
+
+def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
+    """
+    Return the result of a call as JSON.
+
+    :raises MethodRaised:
+    :raises WrongResult:
+    :raises UpgradePending: the active version doesn't have the call, so it hasn't run.
+    """
+    if outcome[:1] == b"!":
+        raise _described(method, outcome)
+    if outcome[:1] == b"?":
+        decode_outcome(method.function, outcome)
+    try:
+        result = decode_outcome(method.function, outcome)
+    except BaseException as error:
+        # Not only a `TypeError`: `__post_init__` of the result's class may raise anything.
+        raise WrongResult(printable(str(error).partition(". If the servers")[0])) from None
+    return dumps(result)
+
+
+def _described(method: MethodInfo, outcome: bytes) -> MethodRaised:
+    name, arguments, attributes = error_parts(outcome)
+    notes = [*map(str, attributes.pop("__notes__", ()))]
+    message = ", ".join(map(str, arguments))
+    try:
+        decode_outcome(method.function, outcome)
+    except CommandFailed:
+        pass
+    except BaseException as error:
+        # Its class may have a `__str__`.
+        message = str(error)
+    return MethodRaised(name.rpartition(".")[2], message, attributes, notes)
+
+
+def show_call(call: bytes, limit: int = 200) -> str | None:
+    """
+    Return a call as people read it, such as `deposit("ann", 20)`, or None if these bytes aren't a call.
+
+    It needs no class, so it also shows calls of earlier versions. The text is one line that is safe to print.
+
+    :param limit: longer arguments are cut off after so many characters.
+    """
+    if calls := calls_in(call):
+        # Only the first one, since a page of the log may have a thousand packs.
+        return f"{_show_packed(calls[0], limit)} and {len(calls) - 1} more in a pack"
+    return _show_one(call, limit)
+
+
+def show_pack(command: bytes, limit: int = 200) -> list[str]:
+    """Return each call of a pack like `show_call`, or nothing if these bytes aren't a pack."""
+    return [_show_packed(call, limit) for call in calls_in(command)]
+
+
+def _show_packed(call: bytes, limit: int) -> str:
+    return _show_one(call, limit) or repr(call[:limit])
+
+
+def _show_one(call: bytes, limit: int) -> str | None:
+    call = call.removeprefix(FROM_LEADER)
+    try:
+        if len(call) > MAX_SHOWN_BYTES:
+            # A page of the log may have a thousand of these, and to decode all of them would stall the server.
+            found = _BEGINNING.match(call[:300].decode("latin-1"))
+            name = found[1].encode("latin-1").decode().replace(LEADER, "") if found else ""
+            return f"{printable(name)}(... {len(call):,} bytes)" if name else None
+        call = (not is_deep(call) and unwrap(call)) or call
+        tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
+    except (ValueError, TypeError, RecursionError):
+        return None
+    found = _TAG.fullmatch(tag) if isinstance(tag, str) else None
+    if not found or int(found[2]) != len(arguments):
+        return None
+    text = readable(dumps(_beginning(arguments, [limit])))[1:-1]
+    return f"{found[1].replace(LEADER, '')}({text if len(text) <= limit else text[:limit] + '...'})"
+
+
+def show_time(time_ms: int) -> str:
+    """Return the time of an entry, such as `2030-12-31T23:59:00.123Z`."""
+    try:
+        return (EPOCH + dt.timedelta(milliseconds=time_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    except OverflowError:
+        return f"{time_ms} ms after 1970"
+
+
+def show_outcome(outcome: bytes) -> str | None:
+    """Return an outcome as people read it: a result as JSON, or an exception. None if these bytes aren't one."""
+    try:
+        if outcome[:1] == b"=":
+            return readable(dumps(_any.decode_exactly(outcome[1:])))
+        return printable(error_in(outcome)) if outcome[:1] == b"!" else None
+    except (ValueError, TypeError, RecursionError):
+        return None
+
+
+def _beginning(value: Any, left: list[int]) -> Any:
+    """Return enough of a value for `left[0]` characters. So a long call takes no longer than a short one."""
+    left[0] -= 1
+    if isinstance(value, str | bytes):
+        value = value[: max(left[0], 0) + 3]
+        left[0] -= len(value)
+    elif isinstance(value, list | Mapping):
+        found = {}
+        for key, item in value.items() if isinstance(value, Mapping) else enumerate(value):
+            if left[0] < -1:
+                break
+            found[key] = _beginning(item, left)
+        return found if isinstance(value, Mapping) else [*found.values()]
+    return value

@@ -1,0 +1,212 @@
+"""
+JSON Schemas (draft 2020-12, as in OpenAPI 3.1) of what `json_types` accepts, and of what `json_values` writes.
+
+The two differ: an argument may leave out a field with a default, and only a result may be NaN. So a class has two
+schemas, such as `Item` and `Item-Input`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.typed.json.description import MethodInfo, ParameterInfo, own_doc
+from txraft.typed.json.json_types import (
+    BYTES,
+    DICTS,
+    MAX_SECONDS,
+    RECORDS,
+    SETS,
+    alternatives,
+    choices_of,
+    fits,
+    is_array,
+    is_plain,
+    pattern_of,
+)
+from txraft.typed.json.json_values import NOT_FINITE, dumps, name_of
+from txraft.typed.values.generics import class_of
+
+Schema = dict[str, Any]
+
+_OF_NUMBERS = {
+    "ge": "minimum",
+    "gt": "exclusiveMinimum",
+    "le": "maximum",
+    "lt": "exclusiveMaximum",
+    "multiple_of": "multipleOf",
+}
+_HASHABLE = ["null", "boolean", "number", "string"]
+_FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: "date-time", kinds.TimeType: "time"}
+
+
+class Schemas:
+    """
+    The schemas of one document.
+
+    :param prefix: where the document has the `components`, such as `#/components/schemas/`.
+    :ivar components: the schemas of the classes that the returned schemas refer to, by name.
+    """
+
+    def __init__(self, prefix: str = "#/$defs/") -> None:
+        self.components: dict[str, Schema] = {}
+        self._prefix = prefix
+        self._names: dict[tuple[Any, bool], str] = {}
+
+    def arguments(self, method: MethodInfo) -> Schema:
+        """Return the schema of the object that has a method's arguments by name."""
+        properties = {each.name: self.parameter(each) for each in method.parameters}
+        return _object(properties, [each.name for each in method.parameters if each.is_required])
+
+    def parameter(self, parameter: ParameterInfo) -> Schema:
+        """Return the schema of one argument."""
+        schema = self._of(parameter.kind, True)
+        return schema if parameter.is_required else schema | _default(parameter.default, parameter.kind)
+
+    def in_query(self, parameter: ParameterInfo) -> Schema:
+        """Return OpenAPI's Parameter Object for an argument in a query string. A plain one can't be null there."""
+        about = {"name": parameter.name, "in": "query", "required": parameter.is_required}
+        schema = self.parameter(parameter)
+        if not is_plain(parameter.kind):
+            return about | {"content": {"application/json": {"schema": schema}}}
+        if others := [each for each in schema.pop("anyOf", ()) if each != {"type": "null"}]:
+            schema |= _any_of(others)
+        return about | {"schema": {key: each for key, each in schema.items() if (key, each) != ("default", None)}}
+
+    def result(self, method: MethodInfo) -> Schema:
+        """Return the schema of a method's result."""
+        return self._of(kinds.type_info(method.result), False)
+
+    def _of(self, kind: Any, is_input: bool) -> Schema:
+        match kind:
+            case kinds.Metadata():
+                return self._of(kind.type, is_input) | (kind.extra_json_schema or {})
+            case kinds.UnionType():
+                return _any_of([self._of(each, is_input) for each in kind.types])
+            case kinds.TupleType():
+                return _row([self._of(each, is_input) for each in kind.item_types], len(kind.item_types))
+            case kinds.CollectionType():
+                unique = {"uniqueItems": True} if isinstance(kind, SETS) and is_input else {}
+                # An array or an object would become a list or a dict, which no set can hold.
+                items = self._of(kind.item_type, is_input) or ({"type": _HASHABLE} if unique else {})
+                return {"type": "array", "items": items, **_size(kind, "Items"), **unique}
+        if isinstance(kind, RECORDS):
+            return {"$ref": self._prefix + self._name(kind, is_input)}
+        if isinstance(kind, DICTS):
+            names = self._keys(kind.key_type) if is_input else {}
+            values = {"additionalProperties": self._of(kind.value_type, is_input)}
+            return {"type": "object", **values, **({"propertyNames": names} if names else {})} | _size(
+                kind, "Properties"
+            )
+        return _scalar(kind, is_input)
+
+    def _keys(self, kind: kinds.Type) -> Schema:
+        forms: list[Schema] = []
+        for each in alternatives(kind):
+            schema = self._of(each, True)
+            if isinstance(each, kinds.StrType | kinds.AnyType):
+                return {key: value for key, value in schema.items() if key != "type"}
+            if pattern := pattern_of(each):
+                forms.append({"pattern": f"^{pattern}$"})
+            elif isinstance(each, kinds.BoolType | kinds.NoneType) or "enum" in schema:
+                values = schema.get("enum", [True, False] if isinstance(each, kinds.BoolType) else [None])
+                forms.append({"enum": [*map(name_of, values)]})
+            elif schema == {"type": "integer"}:
+                forms.append({"pattern": "^(?:0|-?[1-9][0-9]*)$"})
+            else:
+                forms.append({"contentMediaType": "application/json", "contentSchema": schema})
+        return _any_of(forms)
+
+    def _name(self, kind: Any, is_input: bool) -> str:
+        """Return the name of a record's schema, and add that to the components."""
+        if (kind.cls, is_input) not in self._names:
+            title = re.sub(r"[\w.<>]+\.", "", str(kind.cls)) if class_of(kind.cls) != kind.cls else kind.cls.__name__
+            stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Record"
+            names = (f"{stem}{count or ''}{'-Input' if is_input else ''}" for count in range(len(self.components) + 1))
+            name = self._names[kind.cls, is_input] = next(each for each in names if each not in self.components)
+            # First, as a class may contain itself.
+            self.components[name] = {}
+            doc = own_doc(class_of(kind.cls))
+            self.components[name] = ({"description": doc} if doc else {}) | self._record(kind, is_input)
+        return self._names[kind.cls, is_input]
+
+    def _record(self, kind: Any, is_input: bool) -> Schema:
+        tag = {} if getattr(kind, "tag", None) is None else {kind.tag_field: _choices([kind.tag])}
+        properties, required = {**tag}, [*tag]
+        for field in kind.fields:
+            properties[field.encode_name] = self._of(field.type, is_input)
+            has_default = field.default is not msgspec.NODEFAULT
+            if is_input and has_default:
+                properties[field.encode_name] |= _default(field.default, field.type)
+            if field.required or (not is_input and (has_default or field.default_factory is not msgspec.NODEFAULT)):
+                required.append(field.encode_name)
+        return _row([*properties.values()], len(required)) if is_array(kind) else _object(properties, required)
+
+
+def _scalar(kind: Any, is_input: bool) -> Schema:
+    limits = {key: getattr(kind, name) for name, key in _OF_NUMBERS.items() if getattr(kind, name, None) is not None}
+    match kind:
+        case kinds.AnyType():
+            return {}
+        case kinds.NoneType():
+            return {"type": "null"}
+        case kinds.BoolType():
+            return {"type": "boolean"}
+        case kinds.IntType():
+            return {"type": "integer", **limits}
+        case kinds.FloatType():
+            number = {"type": "number", "format": "double", **limits}
+            return number if is_input else _any_of([number, _choices([*NOT_FINITE])])
+        case kinds.StrType():
+            return {"type": "string", **_size(kind, "Length"), **({"pattern": kind.pattern} if kind.pattern else {})}
+        case kinds.EnumType() | kinds.LiteralType():
+            choices = choices_of(kind)
+            return {"type": "integer"} if choices is None else _choices(choices)
+        case kinds.TimeDeltaType():
+            limits = {"minimum": -MAX_SECONDS, "maximum": MAX_SECONDS} if is_input else {}
+            return {"type": "number", "description": "A duration in seconds.", **limits}
+        case kinds.DecimalType() if not is_input:
+            return {"type": "string", "description": "A decimal number."}
+    if not (pattern := pattern_of(kind)):
+        # Such as `msgspec.Raw`.
+        return {"not": {}} if is_input else {}
+    schema = {"type": "string", "pattern": f"^{pattern}$"}
+    if isinstance(kind, BYTES):
+        return schema | {"contentEncoding": "base64"}
+    if isinstance(kind, kinds.DecimalType):
+        return _any_of([schema, {"type": "number"}])
+    # The formats of times demand an offset.
+    return schema | ({"format": _FORMATS[type(kind)]} if getattr(kind, "tz", True) else {})
+
+
+def _default(value: object, kind: kinds.Type) -> Schema:
+    """Return the keyword `default`, unless no argument could be this value, as with `math.inf`."""
+    from_any_parser = msgspec.json.decode(dumps(value))
+    return {"default": from_any_parser} if fits(from_any_parser, kind) else {}
+
+
+def _choices(values: list[Any]) -> Schema:
+    names = {{str: "string", int: "integer"}.get(type(each)) for each in values}
+    return ({"type": names.pop()} if len(names) == 1 and None not in names else {}) | {"enum": values}
+
+
+def _any_of(schemas: list[Schema]) -> Schema:
+    flat = [one for each in schemas for one in (each["anyOf"] if each.keys() == {"anyOf"} else [each])]
+    return flat[0] if len(flat) == 1 else {"anyOf": flat}
+
+
+def _size(kind: Any, unit: str) -> Schema:
+    limits = {f"min{unit}": kind.min_length, f"max{unit}": kind.max_length}
+    return {key: value for key, value in limits.items() if value is not None}
+
+
+def _object(properties: dict[str, Schema], required: list[str]) -> Schema:
+    needed = {"required": required} if required else {}
+    return {"type": "object", "properties": properties, **needed, "additionalProperties": False}
+
+
+def _row(items: list[Schema], least: int) -> Schema:
+    return {"type": "array", **({"prefixItems": items} if items else {}), "minItems": least, "maxItems": len(items)}

@@ -1,0 +1,167 @@
+"""
+The state of a typed machine for operators: the value at a path, whole or a page at a time.
+
+Each function calls `spend` with an estimate of its next step's work, in values. So the caller can give up on the
+reactor's thread, and repeat the job in a child process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from itertools import islice
+from typing import Any
+
+from txraft.typed.json.description import quoted, suggestion
+from txraft.typed.json.json_values import dumps, is_scalar, name_of, names_of, open_up, printable, readable
+from txraft.typed.state_machine import TypedStateMachine
+
+Spend = Callable[[int], None]
+
+PREVIEW = 200
+"""The most characters that a page shows of a value."""
+
+_FEW = 1000
+"""A container with more items is never opened as a whole for one of them."""
+_SKIPS = 50
+"""To skip so many items takes as long as to write one. The same goes for the characters of a text."""
+
+
+class NoSuchPath(Exception):
+    """The state has nothing at a path. The message names the step, and what there is instead."""
+
+
+class _Attributes(dict[str, Any]):
+    """The state of a machine or of a part."""
+
+    title = ""
+
+
+def state_tree(replica: TypedStateMachine, more: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """
+    Return the active attributes by name. A part is a mapping of its own. The values aren't copies.
+
+    :param more: what parts have beside their attributes, by path.
+    """
+    trees = {path: _Attributes(more.get(path, {})) for path in replica.parts}
+    for name, value in replica.state().items():
+        path, _, attribute = name.rpartition(".")
+        trees[path][attribute] = value
+    for path, part in replica.parts.items():
+        trees[path].title = type(part).__name__
+        if path:
+            owner, _, name = path.rpartition(".")
+            trees[owner][name] = trees[path]
+    return trees[""]
+
+
+def find(value: Any, path: Sequence[str], spend: Spend) -> Any:
+    """
+    Return what a path names. A step is an attribute, a field, a key as JSON has it, or an index from 0 or from -1.
+
+    Attributes may also be joined with dots, as in `mails._jobs`.
+
+    :raises NoSuchPath:
+    """
+    place = "the state"
+    for number, word in enumerate(path):
+        for step in word.split(".") if isinstance(value, _Attributes) else [word]:
+            value = _child(value, step, place, spend)
+        place = "the state at " + printable(" ".join(each[:80] for each in path[: number + 1]))
+    return value
+
+
+def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
+    if is_scalar(value):
+        raise NoSuchPath(f"{place} is a single {_type_of(value)}, so it has no {quoted(step)}")
+    number = int(step) if re.fullmatch(r"0|-?[1-9][0-9]{0,99}", step) else None
+    if isinstance(value, Mapping) and len(value) > _FEW:
+        for key in (step, number):
+            if key is not None and key in value:
+                return value[key]
+    if not isinstance(value, list | tuple) and isinstance(value, Sized):
+        spend(len(value))
+    names, items = open_up(value)
+    if fields := getattr(value, "_fields", None) if number is None else None:
+        names = fields
+    if names is None:
+        if number is not None and -len(items) <= number < len(items):
+            return items[number]
+        there = f"use an index from 0 to {len(items) - 1}" if items else "it is empty"
+        raise NoSuchPath(f"{place} has no item {quoted(step)}; {there}")
+    with contextlib.suppress(ValueError):
+        return items[names.index(step)]
+    advice = suggestion(step, names) if 0 < len(names) <= _FEW else "" if names else "; it is empty"
+    raise NoSuchPath(f"{place} has no {quoted(step)}{advice}")
+
+
+def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]:
+    """Return `type`, `size` and `preview` of a value, and the same with a `key` for each of some of its `items`."""
+    found: Any = ()
+    if isinstance(value, Mapping) and len(value) > _FEW:
+        spend(min(offset, len(value)) // _SKIPS)
+        some = dict(islice(value.items(), offset, offset + count))
+        found = zip(names_of(some), some.values(), strict=True)
+    elif not is_scalar(value):
+        spend(len(value) if isinstance(value, set | frozenset) else len(value) // _SKIPS if type(value) is deque else 0)
+        names, items = open_up(value)
+        keys = getattr(value, "_fields", range(len(items))) if names is None else names
+        found = zip(keys[offset : offset + count], items[offset : offset + count], strict=True)
+    return _row(value, spend) | {"items": [{"key": str(key), **_row(item, spend)} for key, item in found]}
+
+
+def _row(value: Any, spend: Spend) -> dict[str, Any]:
+    size = None if is_scalar(value) else len(value if isinstance(value, Sized) else open_up(value)[1])
+    return {"type": _type_of(value), "size": size, "preview": preview(value, PREVIEW, spend)}
+
+
+def _type_of(value: object) -> str:
+    return value.title if isinstance(value, _Attributes) else "None" if value is None else type(value).__name__
+
+
+def preview(value: object, limit: int, spend: Spend) -> str:
+    """Return the JSON of a value as one line. If it has more than `limit` characters, `...` follows these."""
+    text = ""
+    for piece in _beginning(value, limit, spend):
+        spend(1)
+        text += piece
+        if len(text) > limit:
+            return f"{text[:limit]}..."
+    return text
+
+
+def _beginning(value: Any, limit: int, spend: Spend) -> Iterator[str]:
+    if is_scalar(value):
+        is_long = type(value) in (str, bytes, bytearray)
+        yield readable(dumps(value[: limit + 3] if is_long else value))
+        return
+    names: Any = None
+    items: Any
+    if isinstance(value, Mapping):
+        names, items = map(name_of, value), value.values()
+    elif isinstance(value, set | frozenset | deque) and len(value) > limit:
+        items = value  # Sorting would take long, and few of them are shown.
+    else:
+        names, items = open_up(value)
+    yield "[" if names is None else "{"
+    labels = None if names is None else iter(names)
+    for number, item in enumerate(items):
+        yield ", " if number else ""
+        yield "" if labels is None else f"{readable(dumps(next(labels)[:limit]))}: "
+        yield from _beginning(item, limit, spend)
+    yield "]" if names is None else "}"
+
+
+def weigh(value: Any, spend: Spend) -> None:
+    """Call `spend` for all the work of writing a value. For a value that contains itself, only `spend` ends this."""
+    waiting = [value]
+    while waiting:
+        value = waiting.pop()
+        size = len(value) if isinstance(value, Sized) else 0
+        if is_scalar(value):
+            spend(1 + size // _SKIPS + (value.bit_length() // _SKIPS if type(value) is int else 0))
+        else:
+            spend(1 + size)
+            waiting += open_up(value)[1]

@@ -1,0 +1,1 @@
+"""Warnings about a class that is accepted, but may not do what its author expects."""

@@ -1,0 +1,282 @@
+"""Finds commands that would do different things on different servers, by their source."""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import dataclasses
+import datetime
+import inspect
+import os.path
+import re
+import types
+import typing
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from txraft.errors import ConfigError
+from txraft.fingerprint import parse
+from txraft.typed.calls.methods import is_command
+from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
+from txraft.typed.model.parts import layout_of
+
+ADVICE = {
+    r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",
+    r"datetime\.(datetime|date)\.(now|utcnow|today)": "use self.now",
+    r"random\.(?!Random$)|uuid\.uuid[14]": "use self.random",
+    # `self.random` can be predicted from the log, so it is no substitute for these.
+    r"secrets\.|os\.urandom": "let the caller make the secret",
+    r"os\.(environ|getenv|_Environ)": "let the caller pass the value",
+    r"builtins\.hash$": "use zlib.crc32, for example",
+    r"the default ": "use None, since all calls share it",
+}
+"""What differs between servers, as a pattern for full names, and what to do instead."""
+
+ALLOWED = "# deterministic"
+"""A comment on a line that isn't checked."""
+
+
+CHANGING = {"pop", "popitem", "setdefault"}
+CHANGING_ALONE = {
+    *CHANGING,
+    "add",
+    "append",
+    "clear",
+    "discard",
+    "extend",
+    "insert",
+    "remove",
+    "reverse",
+    "sort",
+    "update",
+}
+"""Methods of containers that change them. The others count only if their result isn't used."""
+
+CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
+_DATA = (*CONSTANTS, list, dict, set)
+
+
+def require_deterministic(machine: type[Machine]) -> None:
+    """
+    Check the source of the methods of a machine and its parts. Functions that they call aren't checked.
+
+    :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
+        changes the state. Only one server carries it out, so its state would differ from the others'.
+    """
+    for each in _machines_in(machine):
+        for mistake in _mistakes(each):
+            raise mistake
+
+
+def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
+    """
+    Return a warning for each line that `require_deterministic` refuses, and for further likely mistakes.
+
+    A server only warns, because the class may already have data.
+
+    :param classes: those in the machine's annotations.
+    """
+    return [*dict.fromkeys(str(doubt) for each in _machines_in(machine) for doubt in _doubts(each, classes))]
+
+
+def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
+    return [*dict.fromkeys(part.machine for part in layout_of(machine).parts.values())]
+
+
+def _doubts(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
+    finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
+    changing = _changing(machine)
+    helpers = [*_helpers([*changing, *filter(inspect.isfunction, finishers)])]
+    found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
+    found += [doubt for function in helpers for doubt in _unordered_or_global(function, machine)]
+    found += [doubt for kind in classes if dataclasses.is_dataclass(kind) for doubt in _odd_fields(kind, helpers)]
+    found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
+    return [*found, *map(ConfigError, lost_timers(machine))]
+
+
+def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
+    methods = _methods(machine)
+    queries = [each for each in methods if hasattr(each, "txraft_kind") and not is_command(each)]
+    proposers = [each for each in methods if hasattr(each, "txraft_proposes")]
+    for functions, why in (
+        (queries, "is a @query, but changes {} on the server that it asks; use @command"),
+        (proposers, "is @on_leader, but changes {} on the leader alone; let its command do so"),
+    ):
+        for function in functions:
+            for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
+                yield _at(function, line, why.format(changed))
+    yield from _outside_world(_changing(machine))
+
+
+def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigError]:
+    for function in functions:
+        lines = set()
+        for line, name in _names(function):
+            # `os.environ.get` also contains `os.environ`.
+            if line not in lines and (advice := _advice(name)):
+                lines.add(line)
+                yield _at(function, line, f"uses {name}, which differs between servers; {advice}")
+
+
+def _advice(name: str) -> str:
+    return next((advice for pattern, advice in ADVICE.items() if re.match(pattern, name)), "")
+
+
+def _at(function: types.FunctionType, line: int, why: str) -> ConfigError:
+    return ConfigError(f"{function.__qualname__} {why}", f"{os.path.basename(function.__code__.co_filename)}:{line}")
+
+
+def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType]:
+    """Yield these functions, and those of their modules that they use."""
+    for function in functions:
+        yield function
+        for name in sorted(_global_names(function.__code__)):
+            value = function.__globals__.get(name)
+            if inspect.isfunction(value) and value.__module__ == function.__module__ and value not in functions:
+                functions.append(value)
+
+
+def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
+    """Find a `for` over a set of the state, `pop` of one, and `global`."""
+    types_ = attributes_of(machine)
+    sets = {f"self.{name}" for name, kind in types_.items() if (typing.get_origin(kind) or kind) in (set, frozenset)}
+    lines, tree, above = _parse(function)
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.stmt | ast.expr) or ALLOWED in lines[node.lineno - 1]:
+            continue
+        match node:
+            case ast.Global(names):
+                yield _at(function, above + node.lineno, f"changes {names[0]}, which a restart forgets; use self")
+            case (
+                ast.For(iter=used)
+                | ast.Call(func=ast.Attribute(used, "pop"))
+                | ast.Call(func=ast.Name("list" | "tuple" | "iter"), args=[used])
+            ) if ast.unparse(used) in sets:
+                why = f"uses the order of the set {ast.unparse(used)}, which differs between servers; use sorted"
+                yield _at(function, above + node.lineno, why)
+
+
+def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator[ConfigError]:
+    """Find what looks like a field of a dataclass and isn't, and defaults that differ between servers."""
+    declared = {name for each in kind.__mro__ for name in inspect.get_annotations(each)}
+    for name, value in vars(kind).items():
+        if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
+            why = "all objects share it, and a restart forgets it" if value.__hash__ is None else "calls leave it out"
+            yield ConfigError(
+                f"{kind.__name__}.{name} has no type, so it is no field: {why}; "
+                f"write `{name}: {type(value).__name__}`, or `{name}: ClassVar` for a constant"
+            )
+    # If only clients make the objects, all servers get the same values.
+    if any(kind.__name__ in _global_names(function.__code__) for function in functions):
+        for field in dataclasses.fields(kind):
+            factory: Any = field.default_factory
+            owner = getattr(factory, "__self__", None)
+            name = f"{_full_name(owner)}.{factory.__name__}" if isinstance(owner, type) else _full_name(factory)
+            if advice := _advice(name):
+                yield ConfigError(
+                    f"the default of {kind.__name__}.{field.name} is {name}, which differs between servers; {advice}"
+                )
+            elif inspect.isfunction(factory):
+                yield from _outside_world([factory])
+
+
+def _changing(machine: type[Machine]) -> list[types.FunctionType]:
+    """Return the methods of the user's class that may change the state."""
+    return [
+        function
+        for function in _methods(machine)
+        if function.__module__ != Machine.__module__
+        and (not hasattr(function, "txraft_kind") or is_command(function))
+        and not (hasattr(function, "txraft_helper") or hasattr(function, "txraft_proposes"))
+    ]
+
+
+def _methods(machine: type[Machine]) -> list[types.FunctionType]:
+    return [function for _, function in inspect.getmembers(machine, inspect.isfunction)]
+
+
+def _global_names(code: types.CodeType) -> set[str]:
+    inner: list[Any] = [each for each in code.co_consts if isinstance(each, types.CodeType)]
+    return {*code.co_names}.union(*map(_global_names, inner))
+
+
+def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
+    """
+    Yield the line and the full name of each global thing that a function uses, such as `datetime.datetime.now`.
+
+    Also yield defaults that can change, such as `the default []`.
+    """
+    lines, tree, above = _parse(function)
+    local = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
+    names = vars(builtins) | function.__globals__
+    for node in ast.walk(tree):
+        if isinstance(node, ast.arguments):
+            for default in (*node.defaults, *node.kw_defaults):
+                if isinstance(default, ast.List | ast.Dict | ast.Set) and ALLOWED not in lines[default.lineno - 1]:
+                    yield above + default.lineno, f"the default {ast.unparse(default)}"
+        elif isinstance(node, ast.Name | ast.Attribute) and ALLOWED not in lines[node.lineno - 1]:
+            root, _, rest = ast.unparse(node).partition(".")
+            if root in names and root not in local:
+                yield above + node.lineno, f"{_full_name(names[root])}.{rest}".rstrip(".")
+
+
+def _parse(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
+    """Return the lines of a function, its syntax tree, and how many lines the file has above. Empty without source."""
+    try:
+        lines, first = inspect.getsourcelines(function)
+    except OSError:
+        return [], ast.Module([], []), 0
+    # One more line above, so that an indented method can be parsed.
+    lines.insert(0, "if True:\n" if lines[0][0].isspace() else "\n")
+    try:
+        return lines, parse("".join(lines)), first - 2
+    except SyntaxError:
+        # Such as a lambda in the middle of a statement.
+        return [], ast.Module([], []), 0
+
+
+def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
+    """Yield the line and the expression of each part of `self` that a method changes, as far as its source shows."""
+    lines, tree, above = _parse(function)
+    for node in ast.walk(tree):
+        changed: ast.expr | None = None
+        call = node.value if isinstance(node, ast.Expr) else node
+        if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            changed = node
+        elif isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute):
+            changed = call.func.value if call.func.attr in (CHANGING if call is node else CHANGING_ALONE) else None
+        if changed is not None and _is_of_self(changed, function) and ALLOWED not in lines[changed.lineno - 1]:
+            yield above + changed.lineno, ast.unparse(changed)
+
+
+def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> Iterator[tuple[int, str]]:
+    """Like `_changes`, for calls such as `self.mails.put(...)`."""
+    methods = layout_of(machine).methods
+    lines, tree, above = _parse(function)
+    for node in ast.walk(tree):
+        if (
+            isinstance(node, ast.Call)
+            and isinstance(node.func, ast.Attribute)
+            and _is_of_self(node.func.value, function)
+        ):
+            method = methods.get(ast.unparse(node.func).partition(".")[2])
+            if method is not None and is_command(method) and ALLOWED not in lines[node.lineno - 1]:
+                yield above + node.lineno, ast.unparse(node.func.value)
+
+
+def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:
+    """Return whether an expression is an attribute of `self`, or in one. A slice is a copy."""
+    is_attribute = False
+    while isinstance(part, ast.Attribute | ast.Subscript):
+        if isinstance(part, ast.Subscript) and isinstance(part.slice, ast.Slice) and isinstance(part.ctx, ast.Load):
+            return False
+        is_attribute = True
+        part = part.value
+    return is_attribute and isinstance(part, ast.Name) and part.id == function.__code__.co_varnames[0]
+
+
+def _full_name(value: object) -> str:
+    if isinstance(value, types.ModuleType):
+        return value.__name__
+    named = value if hasattr(value, "__qualname__") else type(value)
+    return f"{named.__module__}.{named.__qualname__}"

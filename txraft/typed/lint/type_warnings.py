@@ -1,0 +1,102 @@
+"""
+Warnings for types and initial values that are accepted, but don't do what they seem to do.
+
+Earlier releases served such classes, so none of this is refused.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import reprlib
+import typing
+from collections.abc import Iterator
+from typing import Annotated, Any
+
+from txraft.typed.model.machine import OWN_PARTS, make
+from txraft.typed.model.parts import layout_of, parts_in
+from txraft.typed.values.encoding import Codec, inner_values, parts_of
+from txraft.typed.values.substitutes import package_of, substitute_for
+from txraft.typed.versions.schemas import types_of
+
+
+def surprises(machine: Any) -> list[str]:
+    """Return the warnings for a class that can be served, and for its parts."""
+    return [*dict.fromkeys([*_changed_values(machine), *_ignored_checks(machine)])]
+
+
+def _changed_values(machine: Any) -> Iterator[str]:
+    """An initial value is encoded, and decoded as its annotation says. It comes from the class, or from `__init__`."""
+    made = parts_in(make(machine))
+    for path, part in layout_of(machine).parts.items():
+        if part.machine.__module__.startswith(OWN_PARTS):
+            continue
+        for name, kind in part.attributes.items():
+            codec = Codec(kind)
+            for value in (getattr(part.machine, name, None), getattr(made[path], name)):
+                if value is not None and (change := _change(value, codec)):
+                    yield f"{part.title}.{name}: {change}"
+                    break
+
+
+def _change(value: object, codec: Codec) -> str:
+    """Return how the first part of a value that doesn't survive its encoding changes. Empty if all of it survives."""
+    try:
+        before, after = [value], [codec.decode_exactly(codec.encode_exactly(value))]
+    except (TypeError, ValueError):
+        # The start reports that.
+        return ""
+    while before:
+        for old, new in zip(before, after, strict=False):
+            # Type checkers accept an int as a float, too.
+            if type(old) is not type(new) and (type(old), type(new)) != (int, float):
+                return (
+                    f"{reprlib.repr(old)} in its initial value turns from {type(old).__name__} into "
+                    f"{type(new).__name__}; {_advice(old)}"
+                )
+            if isinstance(old, dt.datetime) and old.utcoffset() != typing.cast(dt.datetime, new).utcoffset():
+                return f"its initial value loses the time zone {old.tzinfo}; write it in UTC"
+        before, after = _inner(before), _inner(after)
+    return ""
+
+
+def _inner(values: list[Any]) -> list[Any]:
+    # The order of a set's items may differ, so only one of each type is compared.
+    sets = [each for each in values if isinstance(each, set | frozenset)]
+    kinds = [{type(item).__name__: item for item in each if not isinstance(item, int | float)} for each in sets]
+    return [*inner_values(values), *(item for each in kinds if len(each) == 1 for item in each.values())]
+
+
+def _advice(old: object) -> str:
+    if package_of(type(old)) == "collections" or hasattr(old, "__attrs_attrs__"):
+        return substitute_for(type(old))
+    return "let the value and the annotation have the same type"
+
+
+def _ignored_checks(machine: Any) -> Iterator[str]:
+    """msgspec makes the values, so pydantic never sees them."""
+    for kind in types_of(machine):
+        yield from _ignored_limits(kind)
+        for part in parts_of(kind):
+            record: Any = getattr(part, "cls", None)
+            if hasattr(record, "__pydantic_validator__"):
+                yield (
+                    f"{record.__name__} is a dataclass of pydantic, whose validators don't run for arguments and "
+                    "results; use `dataclasses.dataclass`, and check the values in the command"
+                )
+            elif isinstance(record, type) and hasattr(part, "fields"):
+                for field in typing.get_type_hints(record, include_extras=True).values():
+                    yield from _ignored_limits(field)
+
+
+def _ignored_limits(kind: Any) -> Iterator[str]:
+    arguments = typing.get_args(kind)
+    if typing.get_origin(kind) is Annotated:
+        for note in arguments[1:]:
+            if package_of(type(note)) in ("pydantic", "annotated_types") and getattr(note, "metadata", True):
+                yield (
+                    f"{reprlib.repr(note)} in a type is for pydantic, and the servers don't check it; use "
+                    "`msgspec.Meta`, such as `Annotated[int, msgspec.Meta(gt=0)]`, or check the value in the command"
+                )
+        arguments = arguments[:1]
+    for each in arguments:
+        yield from _ignored_limits(each)

@@ -1,0 +1,1 @@
+"""What a user declares: `Machine`, its methods, parts, hooks, timers and transactions."""

@@ -1,0 +1,112 @@
+"""
+Methods of a machine that one of its parts calls, such as those with `txraft.parts.on_failed`.
+
+A hook is code, and not state: the part finds it in the classes of its owners. So no snapshot has it, a migration takes
+that of the new class, and the fingerprint covers it like any other method.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
+
+import attrs
+
+from txraft.errors import FatalError
+from txraft.typed.calls.methods import STOPPING, lines_of
+from txraft.typed.model.machine import _OWNER, Machine, part_types
+from txraft.typed.model.parts import full_name, hooks_in
+from txraft.typed.values.generics import class_of
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""Replicas by the `id` of their machine, which mustn't refer to them: users copy and pickle machines."""
+
+
+@attrs.frozen
+class Hook:
+    """
+    What a decorator says about a method.
+
+    :ivar decorator: its name, for messages.
+    :ivar kind: the class of the part that calls the method.
+    :ivar path: from the machine that has the method to that part.
+    :ivar topic: the method is only for events with this topic, such as the name of a queue. None: for all.
+    """
+
+    decorator: str
+    kind: type[Machine]
+    path: str
+    topic: str | None
+
+    def __attrs_post_init__(self) -> None:
+        if not isinstance(self.path, str):
+            raise TypeError(f'@{self.decorator} needs the name of a part as a text, as in @{self.decorator}("mails")')
+
+    def mark(self, method: F) -> F:
+        """Make a function this hook. :raises TypeError: it can't be called with one argument, or wouldn't run."""
+        name = getattr(method, "__qualname__", repr(method))
+        lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+        if not inspect.isfunction(method) or any(is_lazy(method) for is_lazy in lazy):
+            raise TypeError(f"{name} has @{self.decorator}, so it must be a plain method, without `async` or `yield`")
+        try:
+            inspect.signature(method).bind(None, None)
+        except TypeError:
+            raise TypeError(f"{name} has @{self.decorator}, so it must take `self` and one argument") from None
+        vars(method)["txraft_hooks"] = (*getattr(method, "txraft_hooks", ()), self)
+        return method
+
+    def require_part(self, machine: Any, method: str) -> None:
+        """:raises TypeError: the machine that has this hook lacks the part."""
+        found = machine
+        for name in self.path.split(".") if self.path else ():
+            found = part_types(found).get(name, Machine)
+        if not issubclass(class_of(found), self.kind):
+            owner = class_of(machine).__name__
+            raise TypeError(
+                f"{owner}.{method} has @{self.decorator}({self.path!r}), but {owner} has no {self.kind.__name__} of "
+                f"that name; name the attribute, or a path such as 'schedule.jobs'"
+            )
+
+
+def call_hooks(part: Machine, topic: str, argument: Callable[[], object]) -> None:
+    """
+    Call the hooks for a part: first those of its nearest owner, and those of one owner by name.
+
+    An exception ends only its hook. In a transaction, the changes of that hook are undone.
+
+    :param argument: makes the argument, anew for each hook.
+    """
+    owners = [("", part)]
+    while (owner := vars(owners[-1][1]).get(_OWNER)) is not None:
+        path, inner = owners[-1]
+        name = next(name for name, value in vars(owner).items() if value is inner)
+        owners.append((full_name(name, path).rstrip("."), owner))
+    for path, owner in owners:
+        for name in _names(cast(Any, type(owner)), path, topic):
+            try:
+                with part._txraft_undo.savepoint():
+                    getattr(owner, name)(argument())
+            except (*STOPPING, FatalError):
+                # These depend on the server. Another one may have run the hook.
+                raise
+            except BaseException as error:
+                _report(error, f"{type(owner).__name__}.{name}", owners[-1][1])
+
+
+def _report(error: BaseException, hook: str, root: Machine) -> None:
+    # Clients import this module, too, and don't need Twisted.
+    from twisted.logger import Logger
+
+    Logger().failure("the hook {hook} raised an exception", hook=hook)
+    if (replica := REPLICAS.get(id(root))) is not None and replica.machine is root:
+        replica.bug = error, lines_of(error)
+
+
+@functools.lru_cache(maxsize=1024)
+def _names(machine: Any, path: str, topic: str) -> list[str]:
+    return sorted({name for name, hook in hooks_in(machine) if hook.path == path and hook.topic in (None, topic)})

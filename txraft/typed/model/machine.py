@@ -1,0 +1,526 @@
+"""`Machine`, the base class of typed state machines, and the decorators of its methods."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import datetime as dt
+import functools
+import inspect
+import itertools
+import typing
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+
+import msgspec
+
+from txraft.typed.model.revisions import give_way
+from txraft.typed.model.transactions import Undo
+from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
+from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
+
+M = TypeVar("M", bound="Machine")
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+
+EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
+"""Default values of attributes. An attribute gets the first one that fits its type."""
+
+OF_ENTRY = ("now", "elapsed", "random")
+"""The attributes that depend on the entry. All parts of a machine share them."""
+_OWNER = "txraft owner"
+"""Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+IN_PACK = "txraft call"
+"""While a pack is applied, where `vars` of the machine has the number of the running call, from 0."""
+TAKES_PARTS = "txraft takes parts"
+"""During a migration, where `vars` of the new machine has the function that lets `self.outbox = old.mails` work."""
+NEW_STORE = "_txraft_new_store"
+"""The method that only `Database` has. See `txraft.typed.model.stores`."""
+OWN_PARTS = "txraft.parts."
+"""How the names of the modules with txraft's own parts begin."""
+
+Due = dt.timedelta | dt.datetime | None
+
+
+class _OfEntry(Generic[R]):
+    """Like `functools.cached_property`, but a part takes the value of its owner."""
+
+    def __init__(self, compute: Callable[[Any], R]) -> None:
+        self._compute = compute
+        self.__doc__ = compute.__doc__
+
+    def __get__(self, machine: Machine | None, kind: object = None) -> R:
+        if machine is None:
+            return cast(R, self)
+        attributes, name = machine.__dict__, self._compute.__name__
+        if _OWNER in attributes:
+            return cast(R, getattr(attributes[_OWNER], name))
+        value = attributes[name] = self._compute(machine)
+        return value
+
+
+# Type checkers know that a cached property can be set.
+if typing.TYPE_CHECKING:
+    from functools import cached_property as _of_entry
+else:
+    _of_entry = _OfEntry
+
+
+class Machine:
+    """
+    The base class of typed state machines.
+
+    Annotated attributes are the replicated state. They start empty, or with the value that the class gives them. A new
+    machine is made without arguments. For a test, make one, and call its methods.
+
+    An attribute whose type is a machine is a part, with commands, queries, timers and a version of its own.
+
+    The state must depend only on the commands. So a command may use `self.now`, `self.elapsed` and `self.random`, but
+    no other clock, no other random numbers and no files.
+    """
+
+    version: int = 1
+    """
+    Lets you change the class in a rolling upgrade. Raise it when you do.
+
+    In a method, `self.version` is the active version. It is lower than that of the class until all servers have the
+    class. So what a command does after `if self.version >= 2:` begins at the same moment on all servers. In a test, you
+    can set it.
+    """
+
+    _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
+    _txraft_undo: Undo = Undo()  # With a `Database`, all parts share another one. This one records nothing.
+    _txraft_revision: int = 1  # See `txraft.typed.model.revisions`.
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        for why in lost_timers(cls) if is_txrafts(cls) else ():
+            raise TypeError(why)
+        give_way(cls)
+        name_parts(cls)
+
+    def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
+        machine = super().__new__(cls)
+        _fill(machine, cls, is_part=False)
+        return machine
+
+    def __enter__(self) -> typing.Self:
+        """Return this machine. Type checkers see in it what `txraft.client.connect` returns, for use in `with`."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Do nothing."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in OF_ENTRY and _OWNER in vars(self):
+            setattr(vars(self)[_OWNER], name, value)
+            return
+        if (
+            name not in vars(self)
+            and name not in ("now", "elapsed", "random", "version", "_position", "_txraft_revision")
+            and not isinstance(getattr(type(self), name, None), property)
+        ):
+            raise AttributeError(
+                f"{type(self).__name__}.{name} is not part of the state; "
+                f"declare it in the class, for example `{name}: {type(value).__name__}`"
+            )
+        super().__setattr__(name, value)
+
+    @_of_entry
+    def now(self) -> dt.datetime:
+        """
+        The time of the command, in UTC. It is the same on every server, and never decreases.
+
+        In a query, it is the time of the last command. In a test, you can set it.
+        """
+        return EPOCH + dt.timedelta(milliseconds=self._position[1])
+
+    @_of_entry
+    def elapsed(self) -> dt.timedelta:
+        """
+        How much time has passed in the cluster. Use it for durations, such as that of a lease.
+
+        It is the same on every server, and never decreases. If somebody sets the clocks, `now` jumps, but this doesn't.
+        In a test, you can set it.
+        """
+        return dt.timedelta(milliseconds=self._position[2])
+
+    @_of_entry
+    def random(self) -> Random:
+        """Random numbers that are the same on every server. Each command gets new ones. In a test, you can set it."""
+        seed = "{} {}".format(*self._position)
+        number = self.__dict__.get(IN_PACK)
+        return Random(seed if number is None else f"{seed} {number}")
+
+    def wake_at(self) -> Due | tuple[Due, ...]:
+        """
+        Override this to set a timer: return the value of `self.elapsed` at which it is due, or None for no timer.
+
+        For a time of day, return a value of `self.now`, which has a time zone. For the earliest of several times,
+        return a tuple.
+
+        `wake` is then called at that time, also if no client sends a command. Don't change the state here.
+        """
+        return None
+
+    def wake(self) -> None:
+        """
+        Override this to do everything that is due at `self.elapsed` and `self.now`, such as to expire leases.
+
+        Every server does so at the same place between the commands. Afterwards, `wake_at` must return a later time.
+        """
+
+    def check(self) -> None:
+        """
+        Override this to test your machine: raise an exception if the state is impossible.
+
+        Only `raftctl simulate` calls it, after every batch of commands. Don't change the state.
+        """
+
+
+def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Machine, P], R]:
+    """
+    Make a method of a `Machine` a command, which every server executes in the same order.
+
+    The caller gets its result. If it raises an exception, the caller gets that, and the server goes on.
+
+    There is no rollback: what the command had changed before the exception stays changed. So validate first. Only a
+    machine with a `txraft.parts.Database` undoes those changes.
+    """
+    return cast(Callable[Concatenate[Machine, P], R], _mark(method, "command"))
+
+
+def query(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Machine, P], R]:
+    """Make a method of a `Machine` a query, which one server answers. It must not change the state."""
+    return cast(Callable[Concatenate[Machine, P], R], _mark(method, "query"))
+
+
+def _mark(method: Any, kind: str) -> Any:
+    method.txraft_kind = kind
+    return method
+
+
+def helper(method: F) -> F:
+    """
+    Make a method of a `Machine` a helper, which runs in the client. It may do anything, such as wait in a loop.
+
+    Its `self` stands in for the machine, and has its commands, queries, helpers and parts. See `txraft.client.Remote`.
+    """
+    vars(method)["txraft_helper"] = True
+    return method
+
+
+def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
+    """
+    Compute a value on the leader alone, and give it to all servers as the arguments of the command `target`.
+
+    The method runs outside of any command, so it may use what differs between servers, such as time zone files. It
+    returns the command's arguments as a tuple, or None if there is nothing to do. It must not change the state, and it
+    must be quick: the leader calls it soon after each entry, and at least once a second.
+
+    The command may come late or twice, so it must check that it still applies. Clients can't call it.
+
+    :raises TypeError: `target` isn't a command.
+    """
+    if getattr(target, "txraft_kind", None) != "command":
+        raise TypeError(f"{target!r} isn't a @command; name the command to append, as in @on_leader(add_slots)")
+
+    def mark(method: F) -> F:
+        vars(method)["txraft_proposes"] = target.__name__
+        return method
+
+    return mark
+
+
+def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
+    """
+    Refuse wrong arguments early: clients call `check` with them before they send the command or query.
+
+    `check` refuses by raising an exception. It isn't part of the command: a server calls it only for `raftctl call` and
+    HTTP, where it stands in for the client. So it may use what differs between servers, and the method can't rely on
+    it.
+    """
+
+    def mark(method: F) -> F:
+        vars(method)["txraft_check"] = check
+        return method
+
+    return mark
+
+
+# -- parts
+
+
+def is_machine(kind: Any) -> bool:
+    """Return whether this is a subclass of `Machine`, with type arguments or without."""
+    return isinstance(class_of(kind), type) and issubclass(class_of(kind), Machine)
+
+
+def _is_part(kind: Any) -> bool:
+    # A machine that is also a dataclass has always been plain data in an attribute.
+    return is_machine(kind) and not dataclasses.is_dataclass(class_of(kind))
+
+
+class PartName:
+    """
+    What a class has in the place of a part, such as `Shop.mails`. Clients name methods with it: `Shop.mails.put`.
+
+    It has no `__get__`, so an object reads its part as fast as any other attribute.
+    """
+
+    def __init__(self, owner: type[Machine], path: str, initial: object = None) -> None:
+        # Any plain name could hide a method of the part.
+        self.txraft_owner, self.txraft_path, self.txraft_initial = owner, path, initial
+
+    def __repr__(self) -> str:
+        return f"{self.txraft_owner.__name__}.{self.txraft_path}"
+
+    def __set__(self, machine: Machine, value: object) -> None:
+        if TAKES_PARTS in vars(machine):
+            vars(machine)[TAKES_PARTS](self.txraft_path, value)
+            return
+        raise AttributeError(
+            f"{self} is a part, and can't be replaced; change it with its commands. "
+            "To give it settings, write a value in the class"
+        )
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(("__", "txraft_")):
+            raise AttributeError(name)
+        from txraft.typed.model.parts import layout_of
+
+        layout, path = layout_of(self.txraft_owner), f"{self.txraft_path}.{name}"
+        if path in layout.parts:
+            return PartName(self.txraft_owner, path)
+        if path not in layout.methods:
+            raise AttributeError(
+                f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
+            )
+        return layout.methods[path]
+
+
+def name_parts(machine: Any) -> None:
+    """Give a class a `PartName` for each part. Do nothing if a type isn't defined yet: the first use repeats this."""
+    with contextlib.suppress(Exception):
+        _name_parts(class_of(machine), part_types(machine))
+
+
+def _name_parts(machine: type[Machine], parts: dict[str, Any]) -> None:
+    for name in parts:
+        value = getattr(machine, name, None)
+        if not isinstance(vars(machine).get(name), PartName) and not hasattr(Machine, name):
+            initial = value.txraft_initial if isinstance(value, PartName) else value
+            setattr(machine, name, PartName(machine, name, initial))
+
+
+def part_types(machine: Any) -> dict[str, Any]:
+    """Return the types of a machine's own parts, by name."""
+    return {name: kind for name, kind in _annotations(machine, arguments_of(machine)).items() if _is_part(kind)}
+
+
+def is_txrafts(machine: type) -> bool:
+    """Return whether txraft ships this class, or a base class of it other than `Machine`."""
+    return any(str(each.__module__).startswith(OWN_PARTS) for each in machine.__mro__)
+
+
+def lost_timers(machine: type[Machine]) -> Iterator[str]:
+    """Yield a message for each base class whose timer another base class hides, as in `class Both(Jobs, Locks)`."""
+    for name in ("wake", "wake_at"):
+        bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
+        for first, hidden in itertools.pairwise(bases):
+            # A class that overrides the method of its own base class, or that calls it, knows what it does.
+            used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
+            if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
+                yield (
+                    f"the timer of {hidden.__name__} never fires in {machine.__name__}, because "
+                    f"{first.__name__}.{name} hides it; make them parts instead of base classes, such as "
+                    f"`{hidden.__name__.lower()}: {hidden.__name__}`"
+                )
+                return
+
+
+def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
+    """
+    Return the type arguments that count for a machine, by the class that has the type variables.
+
+    Before there were parts, a type variable meant `Any`, even in `class Names(Box[str])`. The tags of calls depend on
+    that, so it stays so for each machine that could be served then.
+    """
+    is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
+    return arguments_of(machine) if is_new else {}
+
+
+def make(machine: Any, is_part: bool = False) -> Machine:
+    """Return a new object of a class, or of one with type arguments."""
+    if isinstance(machine, type) and not is_part:
+        return cast(Machine, machine())
+    made: Any = object.__new__(class_of(machine))
+    _fill(made, machine, is_part)
+    made.__init__()
+    return cast(Machine, made)
+
+
+def _fill(made: Machine, machine: Any, is_part: bool) -> None:
+    """Give a new object its initial state."""
+    vars(made).update(msgspec.structs.asdict(state_type(machine, is_part)()))
+    for name, kind in _checked_parts(machine).items():
+        initial = getattr(type(made), name).txraft_initial
+        try:
+            part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
+        except TypeError as error:
+            # For a wrong type argument, as in `Jobs[Path]`, the part's private attribute would tell the user nothing.
+            place, _, why = str(error).partition(": ")
+            if not (is_txrafts(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
+                raise
+            raise TypeError(f"{type(made).__name__}.{name}: {why}") from None
+        for each in OF_ENTRY:
+            vars(part).pop(each, None)
+        vars(part)[_OWNER] = made
+    if not is_part and has_store(machine):
+        from txraft.typed.model.stores import attach
+
+        attach(made, machine)
+
+
+@functools.cache
+def has_store(machine: Any) -> bool:
+    """Return whether a `Database` is among the parts of a class, or among their parts."""
+    return any(hasattr(class_of(each), NEW_STORE) or has_store(each) for each in _checked_parts(machine).values())
+
+
+@functools.cache
+def _checked_parts(machine: Any) -> dict[str, Any]:
+    """Like `part_types`. :raises TypeError: an attribute can't be a part."""
+    owner, parts = class_of(machine), part_types(machine)
+    _name_parts(owner, parts)
+    for name, kind in parts.items():
+        if hasattr(Machine, name):
+            raise TypeError(f"{owner.__name__}.{name}: every Machine has an attribute of this name; choose another one")
+        initial = getattr(owner, name).txraft_initial
+        if initial is not None and type(initial) is not class_of(kind):
+            wanted = class_of(kind).__name__
+            raise TypeError(
+                f"{owner.__name__}.{name} has the type {wanted}, but the value {initial!r}; "
+                f"write `= {wanted}(...)` or no value, or change the type"
+            )
+        if _contains(kind, owner, set()):
+            raise TypeError(f"{owner.__name__}.{name}: a machine can't be a part of itself; use a dataclass")
+    return parts
+
+
+def _contains(machine: Any, wanted: type, seen: set[type]) -> bool:
+    if class_of(machine) in seen:
+        return False
+    seen.add(class_of(machine))
+    return class_of(machine) is wanted or any(_contains(each, wanted, seen) for each in part_types(machine).values())
+
+
+# -- state
+
+
+def attributes_of(machine: Any, is_part: bool = False) -> dict[str, Any]:
+    """
+    Return the types of the state's attributes, by name. Parts aren't among them.
+
+    :raises TypeError: a type isn't defined.
+    """
+    annotations = _annotations(machine, type_arguments(machine, is_part))
+    return {name: kind for name, kind in annotations.items() if not _is_part(kind)}
+
+
+def _annotations(machine: Any, arguments: dict[type, Arguments]) -> dict[str, Any]:
+    machine = class_of(machine)
+    try:
+        annotations = typing.get_type_hints(machine, include_extras=True)
+    except NameError as error:
+        raise TypeError(f"{machine.__name__}: {error}") from None
+    declaring = {name: each for each in reversed(machine.__mro__) for name in inspect.get_annotations(each)}
+    return {
+        name: substitute(kind, arguments.get(declaring[name], {}))
+        for name, kind in annotations.items()
+        if name not in Machine.__annotations__ and typing.ClassVar not in (kind, typing.get_origin(kind))
+    }
+
+
+@functools.cache
+def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
+    """
+    Return a type with the state's attributes as fields. Without arguments, it makes the initial state.
+
+    :raises TypeError: an attribute can't be encoded, or has no default. The message names it.
+    """
+    owner = class_of(machine)
+    _require_types(owner)
+    fields = []
+    for name, kind in attributes_of(machine, is_part).items():
+        try:
+            _require_no_part(kind)
+            fields.append((name, kind, msgspec.field(default_factory=_default(owner, name, kind))))
+        except (TypeError, ValueError) as error:
+            raise TypeError(f"{owner.__name__}.{name}: {error}") from None
+    return msgspec.defstruct(owner.__name__, fields)
+
+
+def _require_no_part(kind: Any) -> None:
+    """:raises TypeError: there is a machine inside of this type, as in `dict[str, Jobs]` or `Jobs | None`."""
+    for each in parts_of(kind):
+        if _is_part(getattr(each, "cls", None)):
+            name = class_of(cast(Any, each).cls).__name__
+            raise TypeError(
+                f"{name} is a machine, so it can't be optional or inside of another type; "
+                f"give each part an attribute of its own, such as `{name.lower()}: {name}`"
+            )
+
+
+def _require_types(machine: type[Machine]) -> None:
+    """:raises TypeError: a container looks like state, but has no type. Its changes would be lost at a restart."""
+    declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
+    for name, _ in inspect.getmembers(machine, lambda value: isinstance(value, list | dict | set | bytearray)):
+        if not (name in declared or name.isupper() or name.startswith("__")):
+            raise TypeError(
+                f"{machine.__name__}.{name} has no type, so it isn't part of the state; write its type, such as "
+                f"`{name}: dict[str, int]`, or `{name}: ClassVar = ...` if it is a constant"
+            )
+    for name, value in untyped_parts(machine):
+        # Other machines may be there in classes that were served before there were parts. `doubts` warns of them.
+        if is_txrafts(type(value)):
+            raise TypeError(why_untyped(machine, name, value))
+
+
+def untyped_parts(machine: type[Machine]) -> Iterator[tuple[str, Machine]]:
+    """Yield the name and the value of each attribute that looks like a part, but has no type."""
+    declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
+    found = inspect.getmembers(machine, lambda value: _is_part(type(value)))
+    return ((name, value) for name, value in found if name not in declared and not name.isupper())
+
+
+def why_untyped(machine: type[Machine], name: str, value: Machine) -> str:
+    """Return the message for one of `untyped_parts`."""
+    return f"{machine.__name__}.{name} has no type, so it isn't a part; write `{name}: {type(value).__name__} = ...`"
+
+
+def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], object]:
+    """Return a function that makes the attribute's initial value."""
+    if hasattr(Machine, name):
+        raise TypeError("every Machine has an attribute of this name; choose another one")
+    if inspect.isroutine(getattr(machine, name, None)):
+        raise TypeError("a method has the same name; rename one of them")
+    codec = Codec(kind)
+    if hasattr(machine, name):
+        try:
+            data = codec.encode_exactly(getattr(machine, name))
+        except TypeError as error:
+            raise TypeError(why_unencodable(getattr(machine, name)) or error) from None
+        codec.decode_exactly(data)
+        return functools.partial(codec.decode_exactly, data)
+    for empty in map(msgspec.msgpack.encode, EMPTY):
+        try:
+            codec.decode(empty)
+        except ValueError:
+            continue
+        return functools.partial(codec.decode, empty)
+    raise TypeError(f"this type has no default; write a value, or make it optional, such as `{name}: ... | None`")

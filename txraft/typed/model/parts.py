@@ -1,0 +1,196 @@
+"""
+A machine with all its parts, as one flat table. Servers and clients look up methods and attributes in it.
+
+A part has a path, such as `mails` or `reports.jobs`. The root has the empty path. The path comes before the names of
+the part's methods and attributes: `mails.put` is in the tags of calls, and `mails.jobs` in snapshots and digests. So
+the rest of this package handles a method of a part like any other.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import attrs
+
+from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
+from txraft.typed.values.generics import class_of, substitute
+
+Method = Callable[..., Any]
+
+LEADER = "leader:"
+"""Comes before the name of a command that only the leader appends, see `on_leader`."""
+
+
+@attrs.frozen
+class Part:
+    """
+    One machine in a layout; also the root.
+
+    :ivar title: what messages call it, such as `Shop.mails`.
+    :ivar attributes: the types of its state, without its own parts.
+    :ivar parts: the names of its own parts.
+    :ivar methods: its commands and queries, by their names in its schema. Their `__name__` has the path.
+    :ivar proposers: the names of its `on_leader` methods, and of their commands in `methods`.
+    """
+
+    path: str
+    title: str
+    machine: type[Machine]
+    attributes: dict[str, Any]
+    parts: tuple[str, ...]
+    methods: dict[str, Method]
+    proposers: dict[str, str]
+
+    def full(self, name: str) -> str:
+        """Return the name of a method or an attribute with this part's path."""
+        return full_name(self.path, name)
+
+
+@attrs.frozen
+class Layout:
+    """
+    A machine and all its parts.
+
+    :ivar parts: by path. An owner comes before its parts.
+    :ivar methods: the commands and queries that clients may call, by their names with the path.
+    :ivar is_new: whether no release before 0.3 could serve the machine.
+    """
+
+    parts: dict[str, Part]
+    methods: dict[str, Method]
+    is_new: bool
+
+
+def full_name(path: str, name: str) -> str:
+    """Return `mails.put` for `mails` and `put`."""
+    return f"{path}.{name}" if path else name
+
+
+def methods_of(machine: Any) -> list[Method]:
+    """Return the commands and queries that clients may call, sorted by name. Those of parts come last."""
+    return [*layout_of(machine).methods.values()]
+
+
+def original(method: Method) -> Method:
+    """Return the function that the user wrote, for a method of a layout."""
+    return getattr(method, "txraft_original", method)
+
+
+def layout_of(machine: Any) -> Layout:
+    """
+    Return the layout of a class, or of one with type arguments.
+
+    :raises TypeError: a type isn't defined, or a part can't be one.
+    """
+    return _layout_of(machine)
+
+
+@functools.cache
+def _layout_of(machine: Any) -> Layout:
+    root = class_of(machine)
+    kinds = dict(_kinds(machine, "", ()))
+    is_new = len(kinds) > 1 or root is not machine or is_txrafts(root)
+    # A command of an owner may raise the exceptions of its parts.
+    spaces = [*{id(each): each for kind in kinds.values() for each in _spaces(class_of(kind))}.values()]
+    parts = {path: _part(root, path, kind, spaces if is_new else None) for path, kind in kinds.items()}
+    methods = {
+        part.full(name): method
+        for part in parts.values()
+        for name, method in part.methods.items()
+        if not name.startswith(LEADER)
+    }
+    return Layout(parts, methods, is_new)
+
+
+def parts_in(machine: Machine) -> dict[str, Machine]:
+    """Return an object of a machine and all its parts, by path."""
+    return {path: _at(machine, path) for path, _ in _kinds(type(machine), "", ())}
+
+
+def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
+    """Return the attributes of a machine and all its parts, by their names with the path. `kind` is its class."""
+    return {
+        part.full(name): vars(_at(machine, path))[name]
+        for path, part in layout_of(kind).parts.items()
+        for name in part.attributes
+    }
+
+
+def set_state(machine: Machine, state: Mapping[str, object]) -> None:
+    """Replace attributes of a machine and its parts. Their names have the path."""
+    for key, value in state.items():
+        path, _, name = key.rpartition(".")
+        vars(_at(machine, path))[name] = value
+
+
+def hooks_in(machine: type) -> Iterator[tuple[str, Any]]:
+    """Yield the name of each method with a `txraft.typed.model.hooks.Hook`, and that hook. An override inherits it."""
+    for name, member in (pair for each in machine.__mro__ for pair in vars(each).items()):
+        if inspect.isfunction(member):
+            yield from ((name, hook) for hook in getattr(member, "txraft_hooks", ()))
+
+
+def _at(machine: Machine, path: str) -> Machine:
+    return functools.reduce(getattr, path.split("."), machine) if path else machine
+
+
+def _kinds(machine: Any, path: str, owners: tuple[type, ...]) -> Iterator[tuple[str, Any]]:
+    if class_of(machine) in owners:
+        raise TypeError(f"{owners[0].__name__}.{path}: a machine can't be a part of itself; use a dataclass")
+    yield path, machine
+    for name, kind in part_types(machine).items():
+        yield from _kinds(kind, full_name(path, name), (*owners, class_of(machine)))
+
+
+def _spaces(machine: type) -> Iterator[dict[str, Any]]:
+    for _, function in inspect.getmembers(machine, inspect.isfunction):
+        if function.__module__ != Machine.__module__:
+            yield inspect.unwrap(function).__globals__
+
+
+def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None) -> Part:
+    """:param spaces: the globals of all modules of the layout. None: methods stay as they are, as in release 0.2."""
+    machine, title = class_of(kind), full_name(root.__name__, path).rstrip(".")
+    members, arguments = dict(inspect.getmembers(machine)), type_arguments(kind, bool(path))
+    proposers = {
+        name: LEADER + each.txraft_proposes for name, each in members.items() if hasattr(each, "txraft_proposes")
+    }
+    methods = {}
+    for key, method in members.items():
+        # After `old = new` in a class, both are calls of `new`.
+        if hasattr(method, "txraft_kind") and (key == method.__name__ or method.__name__ not in members):
+            name = LEADER + key if LEADER + key in proposers.values() else method.__name__
+            if spaces is not None or name.startswith(LEADER):
+                declaring = next(each for each in machine.__mro__ if key in vars(each))
+                method = _named(method, full_name(path, name), f"{title}.{key}", arguments.get(declaring, {}))
+                vars(method)["txraft_spaces"] = spaces or []
+            methods[name] = method
+    for name, target in proposers.items():
+        if target not in methods:
+            raise TypeError(f"{title}.{name} is @on_leader for {target.removeprefix(LEADER)}, which isn't a @command")
+    for name, hook in hooks_in(machine):
+        hook.require_part(kind, name)
+    return Part(path, title, machine, attributes_of(kind, bool(path)), (*part_types(kind),), methods, proposers)
+
+
+def _named(method: Method, name: str, title: str, arguments: Any) -> Method:
+    """Return a function that describes `method` in a layout: it has the path, and types instead of type variables."""
+
+    @functools.wraps(method)
+    def named(*args: object, **kwargs: object) -> object:
+        raise TypeError(f"{title} only names the method; call it on an object, or pass it to a client's `call`")
+
+    try:
+        if inspect.iscoroutinefunction(method):
+            raise TypeError("write `def` instead of `async def`; a machine can't wait for anything")
+        types = typing.get_type_hints(method, include_extras=True)
+    except (NameError, TypeError) as error:
+        raise TypeError(f"{title}: {error}") from None
+    named.__name__, named.__qualname__ = name, title
+    named.__annotations__ = {key: substitute(kind, arguments) for key, kind in types.items()}
+    vars(named)["txraft_original"] = method
+    return named

@@ -1,0 +1,329 @@
+"""
+What the engine does for a machine with a `Database`. A `Store` is state that is too large for attributes.
+
+Such a machine gets `Transactions`. On a server, `TypedStateMachine` begins and ends them. An ordinary object, as in a
+test, gets wrappers of its methods that do so.
+
+The declared tables and the limit are in the part's `Schema`, so they change at one entry of the log, like all else in a
+version. In a snapshot, the chunks of the store come between the head and the attributes.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from types import MethodType
+from typing import Any, Protocol, TypeVar, cast
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.errors import DatabaseError, DatabaseFailed
+from txraft.fingerprint import Code, code_of, with_libraries
+from txraft.typed.model.machine import NEW_STORE, OF_ENTRY, OWN_PARTS, Machine, has_store, make
+from txraft.typed.model.parts import Part, layout_of, parts_in
+from txraft.typed.model.transactions import Nested, Undo
+from txraft.typed.values.encoding import parts_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.types import describe, show
+
+R = TypeVar("R")
+
+SQL = "sql"
+MAX_BYTES = "sql max_bytes"
+"""Keys in `Schema.constants`: the declared text, and the limit. Each object has one, such as `sql table orders`."""
+
+_MUTABLE = (
+    *(kinds.ListType, kinds.SetType, kinds.DictType, kinds.TypedDictType, kinds.ByteArrayType, kinds.MemoryViewType),
+    *(kinds.AnyType, kinds.CustomType),
+)
+
+
+class Receiver(Protocol):
+    """Makes the content of a store from its chunks."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all chunks of the store have come."""
+
+    def add(self, chunk: bytes) -> None:
+        """Add the next chunk."""
+
+    def finish(self) -> Any:
+        """Return the content, for `Store.install`."""
+
+
+class Store(Nested, Protocol):
+    """
+    The rows of a machine. Its content and its files mean nothing to the engine, which only passes them on.
+
+    :ivar directory: for its files. None: they are in memory.
+    :ivar trouble: what has gone wrong on this server. From then on each method raises it, whatever a command catches.
+    :ivar on_trouble: called once with that.
+    :ivar is_active: whether the active version has the store. That only changes messages.
+    :ivar libraries: the names and versions of what decides its results.
+    :ivar descriptors: the open files that a forked child needs.
+    """
+
+    directory: str | None
+    trouble: DatabaseFailed | None
+    on_trouble: Callable[[DatabaseFailed], None] | None
+    is_active: bool
+    is_open: bool
+    libraries: Sequence[tuple[str, str]]
+    descriptors: Collection[int]
+
+    def declared(self) -> tuple[str, int, dict[str, str]]:
+        """Return the class's schema, its limit, and the definition of each object. :raises DatabaseError:"""
+
+    def create(self, text: str) -> None:
+        """Begin with the empty tables of a schema."""
+
+    def limit(self, max_bytes: int) -> None:
+        """Use the limit of the active version."""
+
+    def install(self, content: Any) -> None:
+        """Replace the content."""
+
+    def detach(self) -> Any:
+        """Give up the content, and return it."""
+
+    def freeze(self) -> Any:
+        """Return a read-only copy of the content, cheaply. While it lives, a child that is forked now can read."""
+
+    def close(self) -> None:
+        """Free the files and the memory, for good."""
+
+    def fail(self, error: DatabaseFailed) -> DatabaseFailed:
+        """Set `trouble`."""
+
+    def begin_query(self) -> None:
+        """Limit the time of statements, until `end_query`."""
+
+    def end_query(self) -> None:
+        """End the limit."""
+
+    def repair(self, sql: str) -> int:
+        """Run an operator's statement in the open transaction. Return how many rows it has changed."""
+
+    def chunks(self) -> Iterator[bytes]:
+        """Return the content as it is now."""
+
+    def receiver(self, directory: str | None) -> Receiver:
+        """Return what reads `chunks`."""
+
+    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """Return a digest of each table."""
+
+    def new_file(self, directory: str | None) -> Any:
+        """Return a file for `begin_migration`. Call this before the fork."""
+
+    def begin_migration(self, old: Any, file: Any, alive: Callable[[], None]) -> None:
+        """Begin with a copy of the old content, or with the declared tables if that is None. Allow any change."""
+
+    def end_migration(self, alive: Callable[[], None]) -> bytes:
+        """Return what `adopt` needs. :raises ValueError: the tables aren't as declared."""
+
+    def adopt(self, file: Any, description: bytes) -> None:
+        """Take over what a migration has made, also in a child."""
+
+
+class Transactions(Undo):
+    """
+    The transactions of one object of a machine with a store.
+
+    :ivar path: that of the part with the store.
+    """
+
+    __slots__ = ("_is_reading", "_is_served", "_parts", "path", "store")
+
+    def __init__(self, parts: Mapping[str, Machine], path: str, store: Store) -> None:
+        super().__init__([*map(vars, parts.values())], OF_ENTRY, store)
+        self._parts, self.path, self.store = parts, path, store
+        self._is_served = self._is_reading = False
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Transactions:
+        other = memo[id(self)] = object.__new__(Transactions)
+        Transactions.__init__(other, copy.deepcopy(self._parts, memo), self.path, copy.deepcopy(self.store, memo))
+        other._is_served = self._is_served
+        return other
+
+    def run(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
+        """Call a function in a transaction."""
+        savepoint = self.begin()
+        try:
+            result = function(*arguments, **keywords)
+            self.commit()
+        except BaseException:
+            self.rollback(savepoint)
+            raise
+        return result
+
+    def unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
+        """Call a function. For an ordinary object that is in no command and no query, do so in a transaction."""
+        if self._is_served or self._is_reading or self.depth:
+            return function(*arguments, **keywords)
+        return self.run(function, *arguments, **keywords)
+
+    def reading(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
+        """Call a function of an ordinary object that must not write."""
+        was_reading, self._is_reading = self._is_reading, True
+        try:
+            return function(*arguments, **keywords)
+        finally:
+            self._is_reading = was_reading
+
+    def serve(self, is_served: bool = True) -> None:
+        """Leave the transactions to a server, so that a query can't begin one. False: make the object ordinary."""
+        self._is_served = is_served
+        for part in self._parts.values():
+            for name, wrapper in _wrappers(cast(Any, type(part))).items():
+                if is_served:
+                    vars(part).pop(name, None)
+                else:
+                    vars(part)[name] = MethodType(wrapper, part)
+
+
+@functools.cache
+def _wrappers(kind: Any) -> dict[str, Callable[..., Any]]:
+    found = {}
+    for name in dir(kind):
+        method: Any = getattr(kind, name, None)
+        marks = getattr(method, "__dict__", {})
+        if name == "wake" or marks.get("txraft_kind") == "command":
+            found[name] = _wrapper(method, Transactions.unless_served)
+        elif name in ("wake_at", "check") or "txraft_kind" in marks or "txraft_proposes" in marks:
+            found[name] = _wrapper(method, Transactions.reading)
+    return found
+
+
+def _wrapper(method: Callable[..., Any], how: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def wrapper(self: Machine, /, *arguments: Any, **keywords: Any) -> Any:
+        return how(self._txraft_undo, method, self, *arguments, **keywords)
+
+    return wrapper
+
+
+# -- classes
+
+
+def attach(machine: Machine, kind: Any) -> None:
+    """Give a new object of a class with a store its transactions. :raises TypeError: see `store_path`."""
+    path, parts = store_path(kind), parts_in(machine)
+    store = vars(parts[path])["txraft store"] = getattr(parts[path], NEW_STORE)()
+    transactions = Transactions(parts, path, store)
+    for part in parts.values():
+        vars(part)["_txraft_undo"] = transactions
+    transactions.serve(False)
+
+
+def transactions_of(machine: Machine) -> Transactions | None:
+    """Return the transactions of an object; None if its class has no store."""
+    return machine._txraft_undo if isinstance(machine._txraft_undo, Transactions) else None
+
+
+def store_in(machine: Machine) -> Store | None:
+    """Return the store of an object, or None."""
+    transactions = transactions_of(machine)
+    return None if transactions is None else transactions.store
+
+
+@functools.cache
+def store_path(kind: Any) -> str:
+    """
+    Return the path of the store in a class that has one.
+
+    :raises TypeError: there are several, or the class has state that no rollback could restore.
+    """
+    parts = layout_of(kind).parts
+    first, *others = [part for part in parts.values() if hasattr(part.machine, NEW_STORE)]
+    for other in others:
+        raise TypeError(f"{first.title} and {other.title} are both a Database; put all tables into one of them")
+    for part in parts.values():
+        ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(OWN_PARTS)]
+        for name in sorted(part.attributes.keys() - {name for each in ours for name in inspect.get_annotations(each)}):
+            if any(map(_is_mutable, parts_of(part.attributes[name]))):
+                raise TypeError(
+                    f"{part.title}.{name} has the mutable type {show(describe(part.attributes[name]))}, so a failed "
+                    f"command couldn't be undone, as {first.title} requires. Put the data into a table, or use a "
+                    "tuple, a frozenset or a frozen dataclass. For data that exists, see docs/database.md#migrations"
+                )
+    return first.path
+
+
+def _is_mutable(kind: Any) -> bool:
+    if isinstance(kind, kinds.StructType):
+        return not kind.cls.__struct_config__.frozen
+    if isinstance(kind, kinds.DataclassType):
+        return not getattr(getattr(class_of(kind.cls), "__dataclass_params__", None), "frozen", False)
+    return isinstance(kind, _MUTABLE)
+
+
+def new_store(kind: Any) -> Store:
+    """Return the store of a new object of a class that has one."""
+    store = store_in(make(kind))
+    assert store is not None
+    return store
+
+
+def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
+    """Return what a part's `Schema` says of its store, if it has one. :raises TypeError: the SQL is wrong."""
+    if not hasattr(part.machine, NEW_STORE):
+        return {}
+    if not part.path:
+        raise TypeError(f"{part.title} is a subclass of Database; make that a part, as in `db: Database = Database(…)`")
+    try:
+        text, max_bytes, objects = new_store(kind).declared()
+    except DatabaseError as error:
+        raise TypeError(f"{part.title}: {error}") from None
+    values = {SQL: text, MAX_BYTES: max_bytes, **{f"{SQL} {name}": each for name, each in objects.items()}}
+    return {key: msgspec.msgpack.encode(value) for key, value in values.items()}
+
+
+def is_of_store(key: str) -> bool:
+    """Return whether a key of `Schema.constants` is one of `constants_of`."""
+    return key.partition(" ")[0] == SQL
+
+
+@functools.cache
+def fingerprinted(kind: Any) -> Code | None:
+    """Return the code of a class. SQLite decides what the commands of one with a store do, so its version counts."""
+    code = code_of(kind)
+    return with_libraries(code, new_store(kind).libraries) if code and has_store(kind) else code
+
+
+class Files:
+    """
+    What a server process must do for a machine with a store; see `txraft.server.machine_files`.
+
+    :ivar directory: where stores keep their files. Without a server that sets it, they stay in memory.
+    :ivar on_trouble: see `Store`.
+    :ivar store: that of the class that runs, if it has one.
+    :ivar descriptors: see `Store`.
+    """
+
+    def __init__(self, descriptors: Collection[int]) -> None:
+        self.descriptors = descriptors
+        self.directory: str | None = None
+        self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None
+        self.store: Store | None = None
+
+    def keep_in(self, directory: str) -> None:
+        """Set `directory`. Call this before the first entry."""
+        self.directory = directory
+        self.use(self.store)
+
+    def use(self, store: Store | None) -> None:
+        """Another class runs from now on."""
+        if self.store is not None and self.store is not store:
+            self.store.close()
+        self.store = store
+        if store is not None:
+            store.directory, store.on_trouble = self.directory, lambda error: self.on_trouble(error)
+
+    def hold(self) -> object:
+        """Call this before a fork, and keep the result until the child has ended. :raises DatabaseFailed:"""
+        return self.store.freeze() if self.store is not None else None

@@ -1,0 +1,97 @@
+"""When the timers of a machine are due, and a way to let time pass in a test."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from txraft.typed.model.machine import EPOCH, Machine
+from txraft.typed.model.parts import LEADER, layout_of, parts_in
+
+_MS = dt.timedelta(milliseconds=1)
+_MAX_ROUNDS = 10_000
+
+
+class Dues(NamedTuple):
+    """When something is due, in ms, by each of the two clocks. None: never."""
+
+    elapsed_ms: int | None = None
+    time_ms: int | None = None
+
+    def have_come(self, elapsed_ms: int, time_ms: int) -> bool:
+        """Return whether one of the clocks has reached its time."""
+        return (self.elapsed_ms is not None and self.elapsed_ms <= elapsed_ms) or (
+            self.time_ms is not None and self.time_ms <= time_ms
+        )
+
+
+NEVER = Dues()
+
+
+def dues_of(due: Any, is_current: bool = True) -> Dues:
+    """
+    Return the times in what `wake_at` has returned, rounded up.
+
+    :param is_current: False: only a timedelta counts, as in release 0.2.
+    :raises TypeError: `due` is no time.
+    """
+    if due is None:
+        return NEVER
+    if isinstance(due, dt.timedelta):
+        return Dues(-(-due // _MS))
+    if is_current and isinstance(due, dt.datetime) and due.utcoffset() is not None:
+        return Dues(None, -((EPOCH - due) // _MS))
+    if is_current and isinstance(due, tuple):
+        return earliest([*map(dues_of, due)])
+    raise TypeError(
+        f"wake_at returned {due!r}; return a timedelta, such as a value of self.elapsed, a datetime with a time zone, "
+        "or None"
+    )
+
+
+def earliest(dues: Sequence[Dues]) -> Dues:
+    """Return the earliest time of each clock."""
+    if len(dues) == 1:
+        return dues[0]
+    return Dues(*(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True)))
+
+
+def waking_order(paths: Iterable[str]) -> list[str]:
+    """Return paths in the order in which their timers fire: parts before their owners, and else by name."""
+    return sorted(paths, key=lambda path: (-len(path.split(".")) if path else 0, path))
+
+
+def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None:
+    """
+    In a test, add to `now` and `elapsed` of a machine, and do what the servers would do then, also for its parts.
+
+    This calls `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
+
+    :raises RuntimeError: the timers or those methods never stop asking for more.
+    :raises TypeError: the duration is no `timedelta`.
+    """
+    if not isinstance(duration, dt.timedelta):
+        raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
+    machine.now += duration
+    machine.elapsed += duration
+    parts = parts_in(machine)
+    for _ in range(_MAX_ROUNDS):
+        busy = [path for path in waking_order(parts) if _do_what_is_due(parts[path])]
+        if not busy:
+            return
+    raise RuntimeError(
+        f"{type(parts[busy[0]]).__name__} always has something to do; after wake, wake_at must return a later time, "
+        "and an @on_leader method must return None after its command"
+    )
+
+
+def _do_what_is_due(part: Machine) -> bool:
+    if dues_of(part.wake_at()).have_come(part.elapsed // _MS, (part.now - EPOCH) // _MS):
+        part.wake()
+        return True
+    for name, target in layout_of(type(part)).parts[""].proposers.items():
+        if (arguments := getattr(part, name)()) is not None:
+            getattr(part, target.removeprefix(LEADER))(*arguments)
+            return True
+    return False

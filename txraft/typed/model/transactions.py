@@ -1,0 +1,165 @@
+"""
+Lets a command be undone. Only a machine with a `Database` has transactions; see `txraft.typed.model.stores`.
+
+Three things change in a command, and each has its own way back:
+
+| what | how it is undone |
+|---|---|
+| an attribute that is assigned, of the machine or of any part | a savepoint keeps the old values |
+| a container or a record inside of one of txraft's parts | the part tells `self._txraft_undo` before it changes that |
+| rows | the `Store` has savepoints of its own |
+
+Any other mutable state is refused at the start. Outside of a transaction, `Undo` records nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from collections.abc import Callable, Iterator, Sequence
+from operator import setitem
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+
+Savepoint = tuple[int, list[dict[str, Any]]]
+"""How many steps there were, and the attributes of each part."""
+
+
+class Nested(Protocol):
+    """State with savepoints of its own. A depth of 1 is the transaction itself."""
+
+    def begin(self, depth: int) -> None:
+        """Set a savepoint."""
+
+    def commit(self, depth: int) -> None:
+        """Keep the changes since the savepoint. If this raises an exception, `rollback` follows."""
+
+    def rollback(self, depth: int) -> None:
+        """Undo the changes since the savepoint."""
+
+
+class Undo:
+    """
+    The transaction of one machine and all its parts. Call each recording method *before* the change.
+
+    A rollback takes the steps back in reverse order. So each step finds the state that its change has left.
+
+    :ivar depth: how many savepoints are open. On a hot path, `if undo.depth:` saves the calls.
+    :param attributes: `vars` of the machine and of each part.
+    :param kept: the names in these that a rollback leaves alone.
+    """
+
+    __slots__ = ("_attributes", "_kept", "_nested", "_steps", "depth")
+
+    def __init__(
+        self, attributes: Sequence[dict[str, Any]] = (), kept: Sequence[str] = (), nested: Nested | None = None
+    ) -> None:
+        self._attributes, self._kept, self._nested = attributes, kept, nested
+        self._steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self.depth = 0
+
+    # -- for parts
+
+    def call(self, function: Callable[..., object], *arguments: Any) -> None:
+        """At a rollback, call this function. It must not fail, and must record nothing."""
+        if self.depth:
+            self._steps.append((function, arguments))
+
+    def item(self, mapping: dict[Any, Any], key: object) -> None:
+        """An item of a dict is about to be set or removed. A removed key comes back at the *end* of the dict."""
+        if self.depth:
+            step = (setitem, (mapping, key, mapping[key])) if key in mapping else (mapping.pop, (key, None))
+            self._steps.append(step)
+
+    def fields(self, record: object, *names: str) -> None:
+        """These attributes of a record are about to be assigned."""
+        if self.depth:
+            self._steps += [(setattr, (record, name, getattr(record, name))) for name in names]
+
+    def content(self, container: Any) -> None:
+        """A dict, list, set or deque is about to change in any way. This keeps its order, but copies all of it."""
+        if self.depth:
+            self._steps.append((_refill, (container, container.copy())))
+
+    def heappush(self, heap: list[T], item: T) -> None:
+        """Do `heapq.heappush`, and record it."""
+        if self.depth:
+            path, at = [], len(heap)
+            while at:
+                at = (at - 1) >> 1
+                path.append((at, heap[at]))
+            self._steps.append((_restore_heap, (heap, len(heap), path)))
+        heapq.heappush(heap, item)  # type: ignore[type-var]
+
+    def heappop(self, heap: list[T]) -> T:
+        """Do `heapq.heappop`, and record it."""
+        if self.depth and heap:
+            items: list[Any] = heap
+            last, at = len(heap) - 1, 0
+            path = [(last, heap[last])]
+            # The way of `heapq`: down to a leaf, along the smaller children.
+            while at < last:
+                path.append((at, heap[at]))
+                at = 2 * at + 1
+                if at + 1 < last and not items[at] < items[at + 1]:
+                    at += 1
+            self._steps.append((_restore_heap, (heap, len(heap), path)))
+        return heapq.heappop(heap)  # type: ignore[type-var]
+
+    @contextlib.contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """If the body raises an exception, undo all that it has changed, and raise it. Needs an open transaction."""
+        if not self.depth:
+            yield
+            return
+        savepoint = self.begin()
+        try:
+            yield
+            self.commit()
+        except BaseException:
+            self.rollback(savepoint)
+            raise
+
+    # -- for the engine
+
+    def begin(self) -> Savepoint:
+        """Begin a transaction, or a savepoint in one. End it with `commit` or `rollback`."""
+        if self._nested is not None:
+            self._nested.begin(self.depth + 1)
+        self.depth += 1
+        return len(self._steps), [*map(dict.copy, self._attributes)]
+
+    def commit(self) -> None:
+        """Keep the changes since the last `begin`. If this raises an exception, call `rollback`."""
+        if self._nested is not None:
+            self._nested.commit(self.depth)
+        self.depth -= 1
+        if not self.depth:
+            self._steps.clear()
+
+    def rollback(self, savepoint: Savepoint) -> None:
+        """Undo the changes since the last `begin`, which has returned this."""
+        count, saved = savepoint
+        self.depth -= 1
+        while len(self._steps) > count:
+            function, arguments = self._steps.pop()
+            function(*arguments)
+        for attributes, before in zip(self._attributes, saved, strict=True):
+            for name in self._kept:
+                before.pop(name, None)
+            attributes.update(before)
+        if self._nested is not None:
+            self._nested.rollback(self.depth + 1)
+
+
+def _refill(container: Any, content: Any) -> None:
+    container.clear()
+    (getattr(container, "extend", None) or container.update)(content)
+
+
+def _restore_heap(heap: list[Any], length: int, path: list[tuple[int, Any]]) -> None:
+    heap[length:] = ()
+    heap += [None] * (length - len(heap))
+    for at, item in path:
+        heap[at] = item

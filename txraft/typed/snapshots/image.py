@@ -1,0 +1,599 @@
+"""
+The state of a typed machine as chunks, and back. What comes back is what went in, whatever the annotations say.
+
+So a restarted server has the state of the others: the same types, the attributes of a dataclass that aren't fields,
+and one object where one object stood in two places. Equal states give equal bytes. Nothing here is recursive.
+
+**Columns.** Values of one type are written together, which lets C do the loops: the `name` of 4,096 jobs, then their
+`done`. A column is an array that begins with a code. The columns of its parts follow it:
+
+| code | the rest of the array | columns that follow |
+|---|---|---|
+| `plain` | the values, which msgpack has types for | |
+| `mixed` | for each value, the number of the column that has it | these |
+| `same` | for each value, its number among the mutable objects so far | |
+| a name in `_SCALARS` | the values, converted | |
+| `enum` | the class, the members' values | |
+| `tuple`, `frozenset` | the lengths | all items |
+| `row` | the class, the lengths | all items |
+| `record` | class, count, whether mutable, fields, stored names, whether others are left out | each name |
+| a name in `_CONTAINERS` | the lengths, and for each the factory or the greatest length | |
+
+**Pieces.** A piece is 8 bytes of length and an array of columns. The first piece instead has the `labels` of each
+attribute. Then each attribute has one piece with its value, in which the lists, dicts and sets are still empty. Further
+pieces fill these, in the order in which they appeared, with some thousand items each. So no step takes long.
+"""
+
+from __future__ import annotations
+
+import copy
+import datetime as dt
+import functools
+import re
+import reprlib
+import zoneinfo
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from fractions import Fraction
+from itertools import chain, count, islice, repeat
+from operator import attrgetter
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect
+
+from txraft.typed.model.parts import layout_of
+from txraft.typed.values.encoding import StateCodec, exact, parts_of, sorted_items
+from txraft.typed.values.records import (
+    ENUM,
+    RECORD,
+    ROW,
+    Classes,
+    Incomplete,
+    Record,
+    classes_in,
+    complete_all,
+    family_of,
+    record_of,
+)
+from txraft.typed.versions.schemas import types_in
+
+CHUNK_BYTES = 1 << 20
+"""The largest chunk. Most are near `PIECE_BYTES`."""
+PIECE_BYTES = 64 << 10
+PIECE_ITEMS = 4096
+FIRST_ITEMS = 256
+"""A piece has about `PIECE_BYTES`, and at most `PIECE_ITEMS`. Nothing is known about the size of the first items."""
+
+_LENGTH_BYTES = 8
+_PLAIN = {type(None), bool, int, float, str, bytes}
+_CONTAINERS: dict[str, Any] = {
+    each.__name__: each for each in (list, set, deque, dict, Counter, OrderedDict, defaultdict)
+}
+_FACTORIES: dict[str, Any] = {
+    each.__name__: each for each in (int, float, str, bool, bytes, tuple, Decimal, dt.timedelta, *_CONTAINERS.values())
+}
+"""What a `defaultdict` may call."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+
+Column = tuple[list[Any], Sequence[list[Any]]]
+"""What is written for some values, and the values of the columns that follow."""
+
+
+class Unwritable(ValueError):
+    """A value can't be written. The message goes on from "the attribute has"."""
+
+
+class NotStorable(Unwritable):
+    """A value can't be in a snapshot. The message shows it, and says what to do."""
+
+    def __init__(self, value: object, advice: str = "assign a number, a text, a container or a dataclass") -> None:
+        super().__init__(f"{shown(value)}, which no snapshot can hold; {advice}")
+
+
+def shown(value: object) -> str:
+    """Return a value and its type for a message. It is short, however large the value is."""
+    return f"the {type(value).__name__} {reprlib.repr(value)}"
+
+
+def _plain_time(value: dt.datetime | dt.time) -> object:
+    zone = value.tzinfo
+    if (zone is None or zone is dt.UTC) and not value.fold:
+        return value.isoformat()
+    place: object = None
+    if isinstance(zone, dt.timezone):
+        place = zone.utcoffset(None) // dt.timedelta(microseconds=1), *zone.__getinitargs__()[1:]  # type: ignore[attr-defined]
+    elif isinstance(zone, zoneinfo.ZoneInfo) and zone.key:
+        place = zone.key
+    elif str(zone) == "UTC":
+        place = (0,)
+    elif zone is not None:
+        raise NotStorable(zone, "use datetime.timezone or zoneinfo.ZoneInfo")
+    return value.replace(tzinfo=None).isoformat(), value.fold, place
+
+
+def _time(kind: Any, plain: Any) -> object:
+    if isinstance(plain, str):
+        return kind.fromisoformat(plain)
+    text, fold, place = plain
+    if isinstance(place, list):
+        place = dt.timezone(dt.timedelta(microseconds=place[0]), *place[1:])
+    return kind.fromisoformat(text).replace(fold=fold, tzinfo=zoneinfo.ZoneInfo(place) if type(place) is str else place)
+
+
+_SCALARS: dict[type, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
+    # Numbers and texts come here only if msgpack refuses them: for more than 64 bits, or for half a surrogate pair.
+    int: (hex, lambda text: int(text, 16)),
+    str: (lambda text: text.encode(errors="surrogatepass"), lambda data: data.decode(errors="surrogatepass")),
+    bytearray: (bytes, bytearray),
+    memoryview: (bytes, memoryview),
+    complex: (attrgetter("real", "imag"), lambda parts: complex(*parts)),
+    Decimal: (lambda number: str(number).upper(), Decimal),
+    Fraction: (
+        lambda ratio: [*map(hex, ratio.as_integer_ratio())],
+        lambda parts: Fraction(*map(int, parts, (16, 16))),
+    ),
+    UUID: (attrgetter("bytes"), lambda data: UUID(bytes=data)),
+    dt.date: (dt.date.toordinal, dt.date.fromordinal),
+    dt.datetime: (_plain_time, functools.partial(_time, dt.datetime)),
+    dt.time: (_plain_time, functools.partial(_time, dt.time)),
+    dt.timedelta: (attrgetter("days", "seconds", "microseconds"), lambda parts: dt.timedelta(*parts)),
+    re.Pattern: (attrgetter("pattern", "flags"), lambda parts: re.compile(*parts)),
+    msgspec.Raw: (bytes, msgspec.Raw),
+    msgspec.UnsetType: (lambda _: None, lambda _: msgspec.UNSET),
+    msgspec.msgpack.Ext: (lambda ext: (ext.code, bytes(ext.data)), lambda parts: msgspec.msgpack.Ext(*parts)),
+}
+"""Types without parts: how a value becomes a plain one, and back."""
+_OF_PLAIN = {kind.__name__: back for kind, (_, back) in _SCALARS.items()}
+
+
+def labels(kind: Any) -> list[str]:
+    """
+    Return what an annotation says and the versions of a machine may change freely, such as the name of an enum.
+
+    If one of these has gone when a snapshot is restored, the attribute is converted to its new type.
+    """
+    found = set()
+    for part in parts_of(kind):
+        if isinstance(part, inspect.LiteralType):
+            found |= {f"literal {value!r}" for value in part.values}
+        elif isinstance(part, inspect.EnumType | inspect.TypedDictType | inspect.NamedTupleType):
+            found.add(f"{type(part).__name__} {part.cls.__name__}")
+        elif isinstance(part, inspect.DataclassType | inspect.StructType):
+            found.add(f"{RECORD} {part.cls.__name__}")
+    return sorted(found)
+
+
+class Image:
+    """
+    Writes and reads the states of one machine.
+
+    :param types: the annotations of the attributes.
+    :param others: all annotations of the machine.
+    :param parts: these three arguments for each part of the machine. The names of its attributes have its path.
+    """
+
+    def __init__(
+        self,
+        machine: type,
+        types: Mapping[str, Any],
+        others: Sequence[Any],
+        parts: Sequence[tuple[type, Mapping[str, Any], Sequence[Any]]] = (),
+    ) -> None:
+        self.name = machine.__name__
+        self.types: dict[str, Any] = {}
+        self.classes: dict[str, Classes] = {}
+        machines = [(each, own, classes_in(kinds)) for each, own, kinds in [(machine, types, others), *parts]]
+        # An owner may hand its objects to a part, and keep those of the part.
+        shared = [Classes(each, declared) for each, _, declared in machines] if parts else []
+        for each, own, declared in machines:
+            self.types |= own
+            self.classes |= {
+                name: Classes(each, [*classes_in([kind]), *declared], shared) for name, kind in own.items()
+            }
+        self.labels = {attribute: labels(kind) for attribute, kind in self.types.items()}
+
+    def with_names(self, classes: Mapping[str, Any], labels: Mapping[str, list[str]]) -> Image:
+        """Return an image that writes other names of classes, and other `labels`. Both are by attribute."""
+        other = copy.copy(self)
+        other.classes, other.labels = dict(classes), dict(labels)
+        return other
+
+    def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
+        """
+        Yield these attributes in chunks. They must not change meanwhile.
+
+        :raises ValueError: a value can't be stored. The message names the attribute and the value.
+        """
+        data = bytearray()
+        for piece in self._pieces(state):
+            data += len(piece).to_bytes(_LENGTH_BYTES)
+            data += piece
+            while len(data) >= PIECE_BYTES:
+                yield bytes(data[:CHUNK_BYTES])
+                del data[:CHUNK_BYTES]
+        if data:
+            yield bytes(data)
+
+    def _pieces(self, state: Mapping[str, object]) -> Iterator[bytes]:
+        yield _encode({name: self.labels[name] for name in state})
+        writer = _Writer()
+        for name, value in state.items():
+            try:
+                yield from writer.pieces(value, self.classes[name])
+            except Unwritable as error:
+                raise ValueError(f"{self.name}.{name} has {error}") from None
+
+
+@functools.cache
+def image_of(machine: Any) -> Image:
+    """Return the image of a class with all its parts."""
+    root, *parts = [
+        (part.machine, {part.full(name): kind for name, kind in part.attributes.items()}, types_in(part))
+        for part in layout_of(machine).parts.values()
+    ]
+    return Image(*root, parts)
+
+
+# -- writing
+
+
+class _Writer:
+    """Writes the values of one snapshot."""
+
+    _classes: Classes
+
+    def __init__(self) -> None:
+        self._numbers: dict[int, int] = {}  # Of the mutable objects so far, by `id`.
+        self._unfilled: deque[tuple[list[Any], int]] = deque()  # Columns of containers, and how many items they have.
+
+    def pieces(self, value: object, classes: Classes) -> Iterator[bytes]:
+        """Yield the pieces of one attribute."""
+        self._classes = classes
+        yield self._piece([value])
+        while self._unfilled:
+            containers, left = self._unfilled.popleft()
+            kind = type(containers[0])
+            streams = [chain.from_iterable(map(sorted_items, containers) if kind is set else containers)]
+            if issubclass(kind, dict):
+                streams.append(chain.from_iterable(map(kind.values, containers)))
+            size = FIRST_ITEMS
+            while (columns := [[*islice(stream, size)] for stream in streams])[0]:
+                piece = self._piece(*columns)
+                yield piece
+                size = max(1, min(size * PIECE_BYTES // len(piece), PIECE_ITEMS))
+                left -= len(columns[0])
+            if left:
+                raise NotStorable(containers[0], "it has changed meanwhile, and a query must not change the state")
+
+    def _piece(self, *columns: list[Any]) -> bytes:
+        written, waiting = [], [*reversed(columns)]
+        while waiting:
+            column, parts = self._column(waiting.pop())
+            written.append(column)
+            waiting += reversed(parts)
+        return _encode(written)
+
+    def _column(self, values: list[Any]) -> Column:
+        kinds = {*map(type, values)}
+        if kinds <= _PLAIN:
+            try:
+                return ["plain", msgspec.Raw(_encode(values))], ()
+            except (OverflowError, UnicodeEncodeError):
+                pass  # `_SCALARS` has a way.
+        if len(kinds) > 1:
+            return _mixed(values, map(type, values))
+        [kind] = kinds
+        if kind in _SCALARS:
+            shared = self._shared(values) if kind is bytearray else None
+            return shared or ([kind.__name__, [*map(_SCALARS[kind][0], values)]], ())
+        if kind is tuple or kind is frozenset:
+            items = [*chain.from_iterable(values if kind is tuple else map(sorted_items, values))]
+            if kind is frozenset:
+                self._require_hashable(items)
+            return [kind.__name__, [*map(len, values)]], [items]
+        if _CONTAINERS.get(kind.__name__) is kind:
+            return self._shared(values) or self._containers(kind, values)
+        family, name = family_of(kind), self._classes.name_of(kind)
+        if not name:
+            advice = "name its class in an annotation, or define it at the top of the machine's module"
+            raise NotStorable(values[0], advice) if family else NotStorable(values[0])
+        if family == ENUM:
+            return [ENUM, name, [*map(_plain_member, values)]], ()
+        if family == ROW:
+            return [ROW, name, [*map(len, values)]], [[*chain.from_iterable(values)]]
+        return self._records(record_of(kind), name, values)
+
+    def _shared(self, values: list[Any]) -> Column | None:
+        """Return a column if some of these mutable objects appear a second time. Else give them their numbers."""
+        known = self._numbers
+        new = dict(zip(map(id, values), count(len(known))))
+        if len(new) == len(values) and known.keys().isdisjoint(new):
+            known.update(new)
+            return None
+        if known.keys() >= new.keys():
+            return ["same", [*map(known.__getitem__, map(id, values))]], ()
+        is_repeated = [key in known or new.pop(key, None) is None for key in map(id, values)]
+        parts = [
+            [value for value, flag in zip(values, is_repeated, strict=True) if flag is each] for each in (False, True)
+        ]
+        return ["mixed", [*map(int, is_repeated)]], parts
+
+    def _containers(self, kind: type, values: list[Any]) -> Column:
+        options = []
+        if kind is deque:
+            options = [each.maxlen for each in values]
+        elif kind is defaultdict:
+            options = [self._factory(each.default_factory) for each in values]
+        lengths = [*map(len, values)]
+        if any(lengths):
+            self._unfilled.append((values, sum(lengths)))
+        return [kind.__name__, lengths, options], ()
+
+    def _factory(self, factory: Any) -> str | None:
+        if factory is None:
+            return None
+        if isinstance(factory, type):
+            name = factory.__name__ if factory in _FACTORIES.values() else self._classes.name_of(factory)
+            if self._classes.find(RECORD, name) is factory or _FACTORIES.get(name) is factory:
+                return name
+        raise NotStorable(factory, "give the defaultdict a class, such as list, or use dict.setdefault")
+
+    def _records(self, about: Record, name: str, values: list[Any]) -> Column:
+        # Only slots may be unset without a trace in `__dict__`.
+        is_full = all(all(map(hasattr, values, repeat(slot))) for slot in about.slots)
+        layouts: Iterable[tuple[str, ...]] = [()]
+        if about.has_dict or not is_full:
+            layouts = {*(map(tuple, map(vars, values)) if is_full else map(about.names_in, values))}
+        if len({frozenset(each) - about.cached for each in layouts}) > 1:
+            return _mixed(values, (frozenset(about.names_in(each)) - about.cached for each in values))
+        names = {*about.names_in(values[0])} - about.cached
+        keys = {field: key for key, field in about.fields.items() if field in names}
+        others = sorted(names - keys.keys())
+        # Such as a lock. If `__post_init__` has made it, it can do so again.
+        lost = [each for each in others if about.has_post_init and not self._can_store(about.get(values, each))]
+        if lost and len(values) > 1:
+            cases = [tuple(self._can_store(about.get([value], each)) for each in lost) for value in values]
+            if len({*cases}) > 1:
+                return _mixed(values, cases)
+        keys |= {each: each for each in others if each not in lost}
+        column = [RECORD, name, len(values), not about.is_value, [*about.fields], [*keys.values()], bool(lost)]
+        shared = None if about.is_value else self._shared(values)
+        return shared or (column, [about.get(values, each) for each in keys])
+
+    def _can_store(self, values: list[Any]) -> bool:
+        """Return whether these values and the items in them have types that a snapshot can hold."""
+        for _ in range(3):
+            for kind in {*map(type, values)} - _PLAIN - {tuple, frozenset, *_SCALARS, *_CONTAINERS.values()}:
+                if not self._classes.name_of(kind):
+                    return False
+            containers = [each for each in values if type(each) in (tuple, frozenset, *_CONTAINERS.values())]
+            try:
+                for each in containers:
+                    self._factory(getattr(each, "default_factory", None))
+            except NotStorable:
+                return False
+            values = [*chain(*containers, *(each.values() for each in containers if isinstance(each, dict)))]
+        return True
+
+    def _require_hashable(self, items: list[Any]) -> None:
+        """A frozenset hashes its items at once. An object that has appeared before may still lack its fields then."""
+        for kind in {*map(type, items)}:
+            if family_of(kind) == RECORD and kind.__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
+                for item in items:
+                    if type(item) is kind and id(item) in self._numbers:
+                        raise NotStorable(item, "it is in a frozenset and elsewhere, so freeze its class, or use a set")
+
+
+def _mixed(values: list[Any], cases: Iterable[Hashable]) -> Column:
+    """Divide values into one column for each case."""
+    numbers: dict[Hashable, int] = defaultdict(count().__next__)
+    order = [*map(numbers.__getitem__, cases)]
+    parts: list[list[Any]] = [[] for _ in numbers]
+    deque(map(list.append, map(parts.__getitem__, order), values), 0)
+    return ["mixed", order], parts
+
+
+def _plain_member(member: Any) -> object:
+    value = member._value_
+    return value if type(value) is str or (type(value) is int and abs(value) < 2**63) else [member._name_]
+
+
+def _member(kind: Any, plain: Any) -> object:
+    return kind[plain[0]] if type(plain) is list else kind(plain)
+
+
+# -- reading
+
+Reading = Generator[None, list[Any], list[Any]]
+"""Makes the values of a column. Each `yield` gets those of the next column that follows."""
+
+
+class Reader:
+    """
+    Makes a state from chunks, one chunk at a time.
+
+    :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
+    :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
+    """
+
+    def __init__(self, image: Image, is_upgrade: bool = False) -> None:
+        self._image = image
+        self._is_upgrade = is_upgrade
+        self.has_added_fields = False
+        self._data = bytearray()
+        self._state: dict[str, Any] | None = None
+        self._objects: list[Any] = []  # The mutable ones, by number.
+        self._mutables = 0  # How often one has appeared.
+        self._unfilled: deque[tuple[list[Any], list[int]]] = deque()
+        self._may_lack_classes = False
+        # Both need the whole state.
+        self._late_fills: list[tuple[Callable[..., None], Any, Any]] = []
+        self._incomplete: list[Incomplete] = []
+        self._steps = self._attributes()
+        next(self._steps)
+
+    def add(self, chunk: bytes) -> None:
+        """:raises ValueError: the chunk is damaged, or has a class that the machine lacks."""
+        data = self._data
+        data += chunk
+        while (stop := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])) <= len(data):
+            try:
+                self._steps.send(_decode(data[_LENGTH_BYTES:stop]))
+            except (LookupError, TypeError, AttributeError, StopIteration, RuntimeError, msgspec.DecodeError) as error:
+                raise ValueError(f"the snapshot is malformed: {error!r}") from error
+            del data[:stop]
+
+    def finish(self) -> dict[str, Any]:
+        """
+        Return the attributes.
+
+        :raises ValueError: chunks are missing.
+        """
+        if self._state is None or self._data:
+            raise ValueError("the snapshot is truncated")
+        # The generator refers to this reader, which would keep each object of the state until a full collection.
+        self._steps.close()
+        return self._state
+
+    def _attributes(self) -> Generator[None, Any, None]:
+        """Read all pieces. Each `yield` gets one."""
+        state, converted = {}, []
+        for name, old_labels in (yield).items():
+            self._classes = self._image.classes[name]
+            written, own = {*old_labels}, {*self._image.labels[name]}
+            self._may_lack_classes = not written <= own
+            # A writer with a later class has only added to the type. To convert would lose what isn't a field.
+            if self._may_lack_classes and (self._is_upgrade or not own <= written):
+                converted.append(name)
+            [state[name]] = self._values(iter((yield)))
+            while self._unfilled:
+                yield from self._fill(*self._unfilled.popleft())
+        for fill, container, items in self._late_fills:
+            fill(container, items)
+        complete_all(self._incomplete)
+        for name in converted:
+            codec = StateCodec(exact(self._image.types[name]))
+            state[name] = codec.decode(codec.encode(state[name]))
+        self._state = state
+        yield
+        raise ValueError("the snapshot goes on after its end")
+
+    def _fill(self, containers: list[Any], lengths: list[int]) -> Generator[None, Any, None]:
+        kind = type(containers[0])
+        # `Counter.update` would count the pairs.
+        fill = dict.update if kind is Counter else getattr(kind, "extend", None) or kind.update
+        items: Iterator[Any] = iter(())
+        available, is_late = 0, False
+        for container, length in zip(containers, lengths, strict=True):
+            while length:
+                if not available:
+                    columns, before = iter((yield)), self._mutables
+                    keys = self._values(columns)
+                    # The hash of a mutable key may depend on a list that is still empty.
+                    is_late |= self._mutables > before and kind not in (list, deque)
+                    items = zip(keys, self._values(columns), strict=True) if issubclass(kind, dict) else iter(keys)
+                    available = len(keys)
+                taken = min(length, available)
+                if is_late:
+                    self._late_fills.append((fill, container, [*islice(items, taken)]))
+                else:
+                    fill(container, islice(items, taken))
+                length, available = length - taken, available - taken
+
+    def _values(self, columns: Iterator[list[Any]]) -> list[Any]:
+        """Return the values of the next column."""
+        stack: list[Reading] = []
+        while True:
+            stack.append(self._column(*next(columns)))
+            values: Any = None
+            while True:
+                try:
+                    stack[-1].send(values)
+                    break
+                except StopIteration as stop:
+                    stack.pop()
+                    values = stop.value
+                    if not stack:
+                        return list(values)
+
+    def _column(self, code: str, first: Any, *rest: Any) -> Reading:
+        if code == "plain":
+            return list(first)
+        if code == "mixed":
+            parts = []
+            for _ in range(max(first) + 1):
+                parts.append(iter((yield)))  # noqa: PERF401 - a comprehension can't yield
+            return [*map(next, map(parts.__getitem__, first))]
+        if code == "same":
+            self._mutables += 1
+            return [*map(self._objects.__getitem__, first)]
+        if code in _OF_PLAIN:
+            values = [*map(_OF_PLAIN[code], first)]
+            return self._numbered(values) if code == "bytearray" else values
+        if code in ("tuple", "frozenset"):
+            return [*map(tuple if code == "tuple" else frozenset, map(islice, repeat(iter((yield))), first))]
+        if code in _CONTAINERS:
+            return self._containers(_CONTAINERS[code], first, *rest)
+        kind = self._class(code, first)
+        if code == ENUM:
+            return [*(rest[0] if kind is None else map(_member, repeat(kind), rest[0]))]
+        if code == ROW:
+            return [*map(tuple.__new__, repeat(kind or tuple), map(islice, repeat(iter((yield))), rest[0]))]
+        return (yield from self._records(kind, *rest))
+
+    def _class(self, family: str, name: str) -> Any:
+        """Return the class of this name. None: this version lacks it, so its objects become plain values."""
+        kind = self._classes.find(family, name)
+        if kind is None and not self._may_lack_classes:
+            raise ValueError(f"the snapshot has a {name}, and {self._image.name} has no such class; add it again")
+        return kind
+
+    def _numbered(self, objects: list[Any]) -> list[Any]:
+        self._mutables += 1
+        self._objects += objects
+        return objects
+
+    def _containers(self, kind: Any, lengths: list[int], options: list[Any]) -> list[Any]:
+        containers: list[Any]
+        if kind is deque:
+            containers = [deque(maxlen=maxlen) for maxlen in options]
+        elif kind is defaultdict:
+            containers = [kind(name and (_FACTORIES.get(name) or self._class(RECORD, name))) for name in options]
+        else:
+            containers = [kind() for _ in lengths]
+        if any(lengths):
+            self._unfilled.append((containers, lengths))
+        return self._numbered(containers)
+
+    def _records(
+        self, kind: Any, size: int, is_mutable: bool, fields: list[str], keys: list[str], has_lost: bool
+    ) -> Reading:
+        records = [{} for _ in range(size)] if kind is None else record_of(kind).make(size)
+        if is_mutable:
+            self._numbered(records)
+        if kind is None:
+            for key in keys:
+                deque(map(dict.__setitem__, records, repeat(key), (yield)), 0)
+            return records
+        about, kept = record_of(kind), []
+        for key in keys:
+            values = yield
+            name = about.fields.get(key, key)
+            # Else a server with a later version of the class has written a field that this one lacks.
+            if key in about.fields or (key not in fields and (about.has_dict or name in about.slots)):
+                about.set(records, name, values)
+                kept.append(name)
+        added = [name for key, name in about.fields.items() if key not in fields and name not in kept]
+        for name in {*about.fields.values()} - {*kept}:
+            about.unset(records, name)
+        for name in added:
+            about.set_default(records, name)
+            self.has_added_fields = True
+        if about.has_post_init and (has_lost or added or self._is_upgrade):
+            self._incomplete.append((about, records, kept))
+        return records

@@ -1,0 +1,420 @@
+"""
+Values of a known type as bytes: msgpack, by the library msgspec.
+
+Equal values give equal bytes on every server. A set's order depends on the process, so its items are sorted. A dict
+keeps its order, because a command may iterate over it.
+
+msgpack has no integers of more than 64 bits. A value that contains one is JSON, after a byte that msgpack never uses.
+All releases read that. But JSON changes some other values, such as `math.inf`. Then `Codec.encode_exactly` uses the
+format `LONG`: msgpack with an extension for these integers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import datetime as dt
+import functools
+import reprlib
+import typing
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
+from operator import attrgetter
+from types import UnionType
+from typing import Annotated, Any, Literal, Union
+
+import msgspec
+from msgspec import inspect
+
+from txraft.typed.values.substitutes import substitute_for
+
+JSON = b"\xc1"
+LONG = JSON + b"\xc1"
+"""How a value with integers of more than 64 bits begins if it isn't JSON."""
+
+MAX_DEPTH = 100
+"""How deep a call may be nested. Never change this, since all servers must refuse the same calls."""
+
+_NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
+"""The first bytes of arrays and maps."""
+
+encode_plain = _encode = msgspec.msgpack.Encoder().encode
+_BYTES = bytes, bytearray
+_MALFORMED = ValueError, msgspec.DecodeError
+
+_PLAIN = {type(None), bool, int, float, str, bytes}
+"""Types without parts."""
+
+
+class Codec:
+    """
+    Encodes and decodes the values of one type.
+
+    :ivar may_nest: whether the type allows values of any depth.
+    :ivar is_plain: whether `encode_plain` gives the same bytes as the methods here, unless it raises an exception.
+    :ivar decode_plain: the same for decoding, with any type. Both spare a hot path the call of a method.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        """
+        :param kind: a type as in an annotation.
+        :raises TypeError: values of this type can't be encoded.
+        """
+        parts = parts_of(kind)
+        for part in parts:
+            cls: Any = getattr(part, "cls", object)
+            # msgspec leaves out attributes of attrs classes that begin with `_`.
+            if isinstance(part, inspect.CustomType) or hasattr(cls, "__attrs_attrs__"):
+                raise TypeError(f"values of the type {cls.__qualname__} can't be encoded; {substitute_for(cls)}")
+        self.may_nest = any(isinstance(part, inspect.AnyType) or _contains_itself(part) for part in parts)
+        self._has_sets = any(
+            isinstance(part, inspect.SetType | inspect.FrozenSetType | inspect.AnyType) for part in parts
+        )
+        self.is_plain = not (self._has_sets or self.may_nest)
+        self._kind = kind
+        self.decode_plain = msgspec.msgpack.Decoder(kind).decode
+        self._json = msgspec.json.Decoder(kind).decode
+
+    def encode(self, value: object) -> bytes:
+        """:raises TypeError: a part of the value can't be encoded."""
+        if self._has_sets:
+            value = _sort_sets(value)
+        try:
+            return _encode(value)
+        except OverflowError:
+            return self._encode_long(value)
+
+    def _encode_long(self, value: object) -> bytes:
+        return JSON + msgspec.json.encode(value)
+
+    def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
+        """Like `encode`, but in the format `LONG` if JSON would change the value."""
+        if self._has_sets:
+            value = _sort_sets(value)
+        try:
+            return _encode(value)
+        except OverflowError:
+            long = _pack_long(value)
+        if not may_be_json:
+            return long
+        try:
+            text = JSON + msgspec.json.encode(value)
+            one, other = _sort_sets(self.decode(text)), _sort_sets(self.decode_exactly(long))
+            is_same = repr(one) == repr(other) and _sort_key(one) == _sort_key(other)
+        except (MemoryError, RecursionError):
+            raise
+        except Exception:
+            # JSON refuses the value, or a `__post_init__` refuses what JSON has made of it.
+            return long
+        return text if is_same else long
+
+    def decode(self, data: bytes) -> Any:
+        """:raises ValueError: `data` isn't a value of this type."""
+        try:
+            return self.decode_plain(data)
+        except _MALFORMED as error:
+            if data[:1] != JSON:
+                raise _as_value_error(error) from None
+        try:
+            return self._json(data[1:])
+        except _MALFORMED as error:
+            raise _as_value_error(error) from None
+
+    def decode_exactly(self, data: bytes) -> Any:
+        """Like `decode`, but also for the format `LONG`."""
+        if data[:2] != LONG:
+            return self.decode(data)
+        try:
+            return msgspec.convert(_unpack(data[len(LONG) :]), self._kind, builtin_types=_BYTES)
+        except _MALFORMED as error:
+            raise _as_value_error(error) from None
+
+
+def _as_value_error(error: Exception) -> ValueError:
+    """Before msgspec 0.21, its errors were no `ValueError`."""
+    return error if isinstance(error, ValueError) else ValueError(str(error))
+
+
+class StateCodec(Codec):
+    """
+    Encodes and decodes whole states, as release 0.2 does. `txraft.typed.snapshots.image` has replaced this format.
+    """
+
+    def _encode_long(self, value: object) -> bytes:
+        return _pack_long(value)
+
+    def decode(self, data: bytes) -> Any:
+        """:raises ValueError: `data` isn't a value of this type."""
+        return self.decode_exactly(data) if data[:2] == LONG else super().decode(data)
+
+
+def _sort_key(value: object) -> bytes:
+    try:
+        return _encode(value)
+    except OverflowError:
+        return _pack_long(value)
+
+
+def _pack_long(value: object) -> bytes:
+    return LONG + _pack(_mark(msgspec.to_builtins(value, builtin_types=(*_BYTES, dt.datetime))))
+
+
+class _Long:
+    """An integer of more than 64 bits. It is hashable, unlike the extension that it becomes."""
+
+    def __init__(self, value: int) -> None:
+        self.value = value
+
+
+def _mark(value: Any) -> Any:
+    """Return a value of plain types with a `_Long` for each integer of more than 64 bits."""
+    if type(value) is int and not -(2**63) <= value < 2**64:
+        return _Long(value)
+    if isinstance(value, dict):
+        return {_mark(key): _mark(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(_mark, value))
+    return value
+
+
+def _extension(long: _Long) -> msgspec.msgpack.Ext:
+    return msgspec.msgpack.Ext(0, long.value.to_bytes(long.value.bit_length() // 8 + 1, signed=True))
+
+
+def _integer(code: int, data: memoryview) -> int:
+    return int.from_bytes(data, signed=True)
+
+
+_pack = msgspec.msgpack.Encoder(enc_hook=_extension).encode
+_unpack = msgspec.msgpack.Decoder(ext_hook=_integer).decode
+
+
+def exact(kind: Any, keep_ints: bool = True) -> Any:
+    """
+    Return a type like `kind`, for decoding values to what they were. msgspec alone changes them in two ways.
+
+    It runs `__post_init__` again, which would set fields with `init=False` to their first values, such as a balance of
+    0. And it makes a `float` of an `int` in a `float`. So a server would differ from the others after a restart.
+
+    Named tuples, typed dicts and numbers with a limit stay as they are.
+    """
+    if kind is float and keep_ints:
+        return int | float
+    if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct)):
+        is_changed = any(
+            _first_values(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
+            for part in parts_of(kind)
+        )
+        return _twin(kind, keep_ints) if is_changed else kind
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin in (Annotated, Literal) or not arguments:
+        return kind
+    arguments = tuple(exact(each, keep_ints) for each in arguments)
+    return Union[arguments] if origin in (Union, UnionType) else origin[arguments]  # noqa: UP007
+
+
+def _first_values(kind: Any) -> list[str]:
+    """Return the names of the fields whose first values come from `__post_init__`. All data have these fields."""
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    return [each.name for each in fields if not each.init and each.default is each.default_factory]
+
+
+def _twin(kind: Any, keep_ints: bool) -> Any:
+    """Return a subclass with `exact` fields, for decoding. Its objects then become objects of `kind`."""
+    key = kind, keep_ints
+    if key not in _twins:
+        finish = getattr(kind, "__post_init__", lambda record: None)
+        names = _first_values(kind)
+
+        def become(record: Any) -> None:
+            # Not an assignment, since the class may be frozen.
+            vars(object)["__class__"].__set__(record, kind)
+            values = [getattr(record, name) for name in names]
+            finish(record)
+            for name, value in zip(names, values, strict=True):
+                object.__setattr__(record, name, value)
+
+        body: dict[str, Any] = {"__module__": kind.__module__, "__post_init__": become}
+        if dataclasses.is_dataclass(kind):
+            body["__slots__"] = ()
+        _twins[key] = type(kind)(kind.__name__, (kind,), body)
+        # Only now, as a class may contain itself.
+        fields = typing.get_type_hints(kind, include_extras=True)
+        _twins[key].__annotations__ = {
+            name: exact(each, keep_ints)
+            for name, each in fields.items()
+            if typing.get_origin(each) is not typing.ClassVar
+        }
+    return _twins[key]
+
+
+_twins: dict[tuple[Any, bool], Any] = {}
+
+
+def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
+    """Return whether an encoded value is nested in more than `depth` levels."""
+    # Most values are too short for that, or have too few arrays and maps.
+    if len(data) <= depth or len(data) - len(data.translate(None, _NESTING)) <= depth:
+        return False
+    try:
+        if data.startswith(LONG):
+            data = data[len(LONG) :]
+        level = [msgspec.json.decode(data[1:]) if data[:1] == JSON else msgspec.msgpack.decode(data)]
+    except RecursionError:
+        return True
+    except _MALFORMED:
+        return False
+    for _ in range(depth + 1):
+        inner = [each for each in level if isinstance(each, list | tuple | dict)]
+        if not inner:
+            return False
+        level = [item for each in inner for item in each]
+        level += [item for each in inner if isinstance(each, dict) for item in each.values()]
+    return bool(level)
+
+
+def change_in(whole: object, decoded: object) -> str:
+    """
+    Return what differs between a value and what was decoded from it, for an error. Empty if it is the same.
+
+    Such as an object of a class in a `list`, which is a dict afterwards, or a `Counter` in a `dict[str, int]`. An `int`
+    may become a `float`, as `exact` can't prevent that everywhere. Sets aren't searched.
+    """
+    before, after = [whole], [decoded]
+    while before:
+        types = [*map(type, before)]
+        # Mostly equal, and this comparison is fast.
+        if types != [*map(type, after)]:
+            for value, old, new in zip(before, types, map(type, after), strict=False):
+                if old is not new and (old, new) != (int, float):
+                    return (
+                        f"the {old.__name__} {reprlib.repr(value)}, which would be a {new.__name__} after a restart; "
+                        "declare the types of what it holds, and assign only these"
+                    )
+        if any(hasattr(kind, "__post_init__") for kind in {*types}):
+            for record, restored in zip(before, after, strict=False):
+                # An `int` may equal a `float`, and a NaN doesn't equal itself.
+                if record != restored and _sort_key(_sort_sets(record)) != _sort_key(_sort_sets(restored)):
+                    return (
+                        f"a {type(record).__name__}, which its `__post_init__` would change after a restart; let that "
+                        "set only fields that have `field(init=False)` and no default"
+                    )
+        if dt.datetime in types:
+            zones = [each.tzinfo for each in before if type(each) is dt.datetime and each.tzinfo not in (None, dt.UTC)]
+            if zone := next((zone for zone in map(str, zones) if zone != "UTC"), ""):
+                return (
+                    f"a datetime in the time zone {zone}, which would be in UTC after a restart; assign it in UTC, "
+                    "such as `time.astimezone(datetime.UTC)`"
+                )
+        before, after = inner_values(before), inner_values(after)
+    return ""
+
+
+def inner_values(values: list[Any]) -> list[Any]:
+    """Return the parts of these values, in an order that depends only on the types."""
+    inner: list[Any] = []
+    kind: Any
+    for kind in dict.fromkeys(map(type, values)):
+        if kind in _PLAIN:
+            continue
+        same: list[Any] = [value for value in values if type(value) is kind]
+        if issubclass(kind, dict):
+            for value in same:
+                inner += value
+                inner += value.values()
+        elif issubclass(kind, list | tuple):
+            inner += chain.from_iterable(same)
+        else:
+            # Mostly, all values of one field have the same type.
+            for name in _fields_of(kind):
+                inner += map(attrgetter(name), same)
+    return inner
+
+
+@functools.cache
+def _fields_of(kind: type) -> Sequence[str]:
+    """Return the names of a record's fields; nothing if `kind` isn't a dataclass or a struct."""
+    if issubclass(kind, msgspec.Struct):
+        return kind.__struct_fields__
+    return [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else ()
+
+
+def parts_of(kind: Any) -> list[inspect.Type]:
+    """Return a type, and all types that it consists of."""
+    try:
+        return list(_parts(inspect.type_info(kind), set()))
+    except TypeError as error:
+        if "more than one dataclass" in str(error):
+            raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
+        raise
+
+
+def why_unencodable(value: object) -> str:
+    """Return which part of a value can't be encoded, and what to use instead. Empty if there is no such part."""
+    level = [value]
+    for _ in range(MAX_DEPTH):
+        inner: list[Any] = []
+        for each in level:
+            if parts := [*each] if isinstance(each, set | frozenset) else inner_values([each]):
+                inner += parts
+                continue
+            try:
+                _sort_key(each)
+            except TypeError:
+                return f"a value of the type {type(each).__name__} can't be encoded; {substitute_for(type(each))}"
+        level = inner
+    return ""
+
+
+def _contains_itself(part: inspect.Type) -> bool:
+    return any(each is part for each in _parts(getattr(part, "fields", ()), set()))
+
+
+def _parts(node: object, seen: set[int]) -> Iterator[inspect.Type]:
+    """Yield a type and all types that it consists of. Types may contain themselves."""
+    if id(node) in seen:
+        return
+    seen.add(id(node))
+    if isinstance(node, inspect.Type):
+        yield node
+    if isinstance(node, inspect.Type | inspect.Field):
+        for name in node.__struct_fields__:
+            yield from _parts(getattr(node, name), seen)
+    elif isinstance(node, tuple):
+        for item in node:
+            yield from _parts(item, seen)
+
+
+def sorted_items(items: Collection[Any]) -> Collection[Any]:
+    """Return the items of a set in an order that is the same in every process."""
+    if len(items) < 2:
+        return items
+    if {*map(type, items)} in ({str}, {int}, {bytes}):
+        return sorted(items)
+    with contextlib.suppress(TypeError, ValueError, AttributeError, RecursionError):
+        return sorted(items, key=lambda item: (_sort_key(_sort_sets(item)), type(item).__name__))
+    # msgspec can't encode them. Any order restores an equal set.
+    return items
+
+
+def _sort_sets(value: Any) -> Any:
+    """Return a value that encodes the same, but with sorted lists instead of sets."""
+    kind: Any = type(value)
+    if kind in _PLAIN:
+        return value
+    if isinstance(value, set | frozenset):
+        return sorted(map(_sort_sets, value), key=_sort_key)
+    if isinstance(value, dict):
+        return {key: _sort_sets(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_sort_sets(item) for item in value]
+    fields = {name: _sort_sets(getattr(value, name)) for name in _fields_of(kind)}
+    if isinstance(value, msgspec.Struct):
+        # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
+        value = copy.copy(value)
+        for name, item in fields.items():
+            msgspec.structs.force_setattr(value, name, item)
+        return value
+    # Dataclasses are encoded like dicts. Other values, such as enum members, have no fields.
+    return fields or value

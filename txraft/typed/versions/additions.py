@@ -1,0 +1,115 @@
+"""
+What a server's class adds to the active version, until its own version is active.
+
+An old command may write to an addition meanwhile. But each server has got the new class at another entry of the log, so
+what it has written depends on that entry. This must never become part of the cluster's state:
+
+- A new attribute or part is in no snapshot. So it gets its initial value again after each command.
+- A new field is in snapshots, but in no digest. So a digest can't confirm a state whose new fields may have left their
+  defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
+- The old class drops new fields. So once the new code is active, a snapshot that the old one has written confirms
+  nothing either (`State.restored`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import asdict
+from twisted.logger import Logger
+
+from txraft.typed.model.machine import Machine
+from txraft.typed.values.encoding import Codec
+
+
+class Added(NamedTuple):
+    """
+    The new attributes of one part.
+
+    :ivar title: what messages call the part if it is new as a whole; else the owner of these attributes.
+    :ivar initial: their initial values, as `codec` encodes them.
+    """
+
+    part: Machine
+    title: str
+    is_new_part: bool
+    codec: Codec
+    initial: bytes
+
+
+class Additions:
+    """
+    One replica's additions.
+
+    :ivar fills_fields: whether the last digest of this process has left out a field that may not have its default.
+    :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
+    :ivar is_protected: see `protect`.
+    :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
+    """
+
+    _log = Logger()
+
+    def __init__(self) -> None:
+        self.fills_fields = self.lacked_fields = False
+        self.early_write = ""
+        self._added: Sequence[Added] = ()
+        self.is_protected = False
+        self._version = 0
+        self._written: set[str] = set()
+
+    def follow(self, added: Sequence[Added], version: int) -> None:
+        """These attributes wait for their version from now on. `version` is that of the machine's class."""
+        self._added, self._version = added, version
+        if not added:
+            self.early_write, self._written = "", set()
+
+    def protect(self, is_protected: bool) -> None:
+        """Say whether the cluster has an active code. Entries from before that replay as they did in release 0.3."""
+        if is_protected:
+            for each in self._added:
+                vars(each.part).update(asdict(each.codec.decode_exactly(each.initial)))
+        self.is_protected = is_protected
+
+    def around(self, run: Callable[[bytes, bool], bytes]) -> Callable[[bytes, bool], bytes]:
+        """Return a function that carries out a call as `run` does, and calls `reset` after a command."""
+
+        def run_and_reset(call: bytes, as_command: bool) -> bytes:
+            outcome = run(call, as_command)
+            if as_command:
+                self.reset()
+            return outcome
+
+        return run_and_reset if self._added else run
+
+    def reset(self) -> None:
+        """Give the new attributes their initial values, and note those that had others."""
+        for each in self._added if self.is_protected else ():
+            initial, attributes = asdict(each.codec.decode_exactly(each.initial)), vars(each.part)
+            changed = [name for name, value in initial.items() if _differs(attributes.get(name), value)]
+            attributes.update(initial)
+            names = {each.title if each.is_new_part else f"{each.title}.{name}" for name in changed}
+            if not names <= self._written:
+                self._written |= names
+                self.early_write = _early_write(sorted(self._written), self._version)
+                self._log.warn("{sentence}", sentence=self.early_write)
+
+
+def _differs(value: object, initial: object) -> bool:
+    if type(value) is type(initial) and type(value).__eq__ is object.__eq__ and hasattr(value, "__dict__"):
+        # A record without `==`.
+        return _differs(vars(value), vars(initial))
+    try:
+        return bool(value != initial)
+    except Exception:
+        # The user's `__eq__` may raise anything, and only a message depends on it.
+        return True
+
+
+def _early_write(names: Sequence[str], version: int) -> str:
+    return (
+        f"A command has written to {', '.join(names)}, which the active version lacks. Such writes are dropped until "
+        "all members have the new version. If the calls of the rollout can do without them, finish it. Otherwise, "
+        "start the old code here, and write a migration that fills them in. To leave them out without this warning, "
+        f"guard them with `if self.version >= {version}`. See docs/deploy.md."
+    )

@@ -1,0 +1,262 @@
+"""
+`@migration`, and the earlier classes that a machine keeps with it.
+
+A migration names the class that it replaces, which may have a migration of its own. So a server has several classes.
+The version in force decides which of them runs the log. `txraft.typed.versions.migration_entries` has the switch from
+one to the next.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar, overload
+
+import attrs
+
+from txraft.errors import WrongVersion
+from txraft.typed.calls.methods import is_command, signature_of
+from txraft.typed.model.machine import OWN_PARTS, is_machine
+from txraft.typed.model.parts import layout_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.types import describe, reads, show
+from txraft.typed.versions.schemas import Schema, require_all_compatible, schema_of
+
+F = TypeVar("F", bound=Callable[..., None])
+
+
+@overload
+def migration(method: F, /) -> F: ...
+@overload
+def migration(*, drop: str | Iterable[str] = ()) -> Callable[[F], F]: ...
+def migration(method: Any = None, /, *, drop: str | Iterable[str] = ()) -> Any:
+    """
+    Make a method of a `Machine` convert the state of an earlier class. The type of its parameter names that class.
+
+        @migration
+        def from_version_1(self, old: bank_v1.Bank) -> None:
+            self.cents = {name: 100 * amount for name, amount in old.balances.items()}
+
+    The earlier class runs all commands until each member has this class. Then attributes and parts with the same name
+    and a compatible type are carried over, and the method runs on each server. It must be deterministic, like a
+    command. If it raises an exception, the earlier class stays active, and its state is unchanged.
+
+    :param drop: the attributes and parts of the earlier class whose data may go, such as `"notes"` or `"billing.log"`.
+        They aren't carried over. Any other one must be carried over, or read by the method.
+    :raises TypeError: `drop` has something else than names.
+    """
+    names = (drop,) if isinstance(drop, str) or not isinstance(drop, Iterable) else tuple(drop)
+    if not all(isinstance(name, str) for name in names):
+        raise TypeError(f'drop is {drop!r}; write the names of attributes, as in @migration(drop=["notes"])')
+
+    def mark(function: Any) -> Any:
+        if not inspect.isfunction(function):
+            raise TypeError(f'{function!r} is no method; write @migration, or @migration(drop=["notes"])')
+        vars(function)["txraft_drops"] = names
+        return function
+
+    return mark if method is None else mark(method)
+
+
+@attrs.frozen
+class Migration:
+    """
+    A method with `@migration`.
+
+    :ivar old: the class that it reads.
+    :ivar new: the class that has it.
+    :ivar source: its text, as it was at the start. Empty if Python has none.
+    """
+
+    method: Callable[[Any, Any], object]
+    old: Any
+    new: Any
+    drop: tuple[str, ...]
+    source: str
+
+    @property
+    def name(self) -> str:
+        """Such as `Bank.from_version_1`."""
+        return f"{self.new.__name__}.{self.method.__name__}"
+
+    def drops(self, name: str) -> bool:
+        """Return whether `drop` names this attribute, or a part that has it. The name has the part's path."""
+        return any(name == each or name.startswith(f"{each}.") for each in self.drop)
+
+
+def version_of(machine: Any) -> int:
+    """Return the version of a class, or of one with type arguments."""
+    return int(class_of(machine).version)
+
+
+def title_of(machine: Any) -> str:
+    """Return the name of a class with its module, such as `bank_v1.Bank`."""
+    return f"{class_of(machine).__module__}.{machine.__name__}"
+
+
+class Lineage:
+    """
+    A class, and all earlier classes that its migrations lead to.
+
+    :ivar migrations: those of the newest class come first.
+    """
+
+    def __init__(self, newest: Any) -> None:
+        """:raises TypeError: a migration is declared wrongly, or a class has a type that can't be encoded."""
+        self.newest = newest
+        self.migrations: list[Migration] = []
+        self._schemas = {newest: _schemas_of(newest)}
+        classes = [newest]
+        for machine in classes:
+            for each in _migrations_in(machine):
+                self.migrations.append(each)
+                if each.old not in classes:
+                    self._require_single(each, classes)
+                    classes.append(each.old)
+                    self._schemas[each.old] = _schemas_of(each.old)
+        self._classes = sorted(classes, key=version_of)
+
+    def _require_single(self, each: Migration, classes: list[Any]) -> None:
+        for other in classes:
+            if version_of(other) == version_of(each.old):
+                raise TypeError(
+                    f"{each.name} reads {title_of(each.old)}, but {title_of(other)} has version {version_of(other)}, "
+                    "too; keep one class for each version"
+                )
+
+    def schemas(self, machine: Any) -> dict[str, Schema]:
+        """Return the schemas of one of these classes and of its parts, by path."""
+        return self._schemas[machine]
+
+    def running(self, in_force: Mapping[str, Schema]) -> Any:
+        """
+        Return the class that runs the log while these schemas are in force: the oldest one that isn't too old.
+
+        :raises WrongVersion: that class can't carry on such data.
+        """
+        version = in_force[""].version
+        machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
+        try:
+            require_all_compatible(self.newest.__name__, self._schemas[machine], in_force)
+        except WrongVersion as error:
+            following = self.following(machine)
+            if following is not None:
+                raise WrongVersion(
+                    f"{following.name} reads {title_of(machine)}, which isn't the class that the data has. That must "
+                    f"be the file of version {version}, copied and unchanged. The difference: "
+                    f"{str(error).rpartition('. ')[0]}"
+                ) from None
+            older = [title_of(each) for each in self._classes if version_of(each) < version]
+            if older and version < version_of(machine):
+                raise WrongVersion(f"the data has version {version}, and {older[-1]} is older; {error}") from None
+            raise
+        return machine
+
+    def following(self, machine: Any) -> Migration | None:
+        """Return the migration that leads farthest from one of these classes. None: it is the newest class."""
+        found = [each for each in self.migrations if each.old == machine]
+        return max(found, key=lambda each: version_of(each.new), default=None)
+
+    def between(self, old: Any, new: Any) -> Migration | None:
+        """Return the migration from one class to another, if there is one."""
+        return next((each for each in self.migrations if (each.old, each.new) == (old, new)), None)
+
+
+def lineage_of(machine: Any) -> Lineage:
+    """Return the lineage of a class. :raises TypeError: see `Lineage`."""
+    return _lineage_of(machine)
+
+
+_lineage_of = functools.cache(Lineage)
+
+
+def changed_results(machine: Any) -> Iterator[str]:
+    """Yield a warning for each command that old clients can still call, but whose result they can't read."""
+    for each in _migrations_in(machine):
+        before = layout_of(each.old).methods
+        for name, method in layout_of(machine).methods.items():
+            if name not in before or not is_command(method) or str(method.__module__).startswith(OWN_PARTS):
+                continue
+            old, new = (describe(typing.get_type_hints(side).get("return", Any)) for side in (before[name], method))
+            names = [signature_of(side).names for side in (before[name], method)]
+            if names[0] == names[1][: len(names[0])] and old != "any" and not (reads(old, new) or reads(new, old)):
+                yield (
+                    f"{machine.__name__}.{name} returns {show(new)}, but it returned {show(old)} in version "
+                    f"{version_of(each.old)}. A client with the other class can't read the result, although its call "
+                    "has run; give the command a new name"
+                )
+
+
+def _schemas_of(machine: Any) -> dict[str, Schema]:
+    return {path: schema_of(machine, path) for path in layout_of(machine).parts}
+
+
+def _migrations_in(machine: Any) -> list[Migration]:
+    for path, part in layout_of(machine).parts.items():
+        for method in _marked(part.machine) if path else ():
+            raise TypeError(
+                f"{part.title}.{method.__name__} is a @migration of a part; move it to {machine.__name__}, which can "
+                f"read old.{path} and change self.{path}"
+            )
+    found = [_migration(machine, method) for method in _marked(class_of(machine))]
+    for each in found:
+        first = next(other for other in found if other.old == each.old)
+        if first is not each:
+            raise TypeError(f"{first.name} and {each.name} both read {title_of(each.old)}; keep one of them")
+    return found
+
+
+def _marked(machine: type) -> list[Any]:
+    """Return the migrations of a class. Its own replace those of its base classes, which make an earlier state."""
+    for each in machine.__mro__:
+        if found := [value for value in vars(each).values() if inspect.isfunction(value) and _is_marked(value)]:
+            return found
+    return []
+
+
+def _is_marked(function: Any) -> bool:
+    return hasattr(function, "txraft_drops")
+
+
+def _migration(machine: Any, method: Any) -> Migration:
+    name = f"{machine.__name__}.{method.__name__}"
+    old = _old_class(name, method)
+    if old is machine:
+        raise TypeError(
+            f"{name} reads its own class; write `import bank_v1` for the old file, and `old: bank_v1.{old.__name__}`"
+        )
+    if type(class_of(old).version) is int and version_of(old) >= version_of(machine):
+        raise TypeError(
+            f"{name} reads version {version_of(old)}, and {machine.__name__} has version {version_of(machine)}; "
+            f"write `version = {version_of(old) + 1}` in the new class"
+        )
+    parts = layout_of(old).parts.values()
+    known = {part.full(each) for part in parts for each in (*part.attributes, *part.parts)}
+    for each in sorted({*method.txraft_drops} - known):
+        raise TypeError(f"{name} drops {each!r}, but {title_of(old)} has no such attribute or part; correct the name")
+    source = ""
+    with contextlib.suppress(OSError):
+        source = inspect.getsource(method)
+    return Migration(method, old, machine, method.txraft_drops, source)
+
+
+def _old_class(name: str, method: Any) -> Any:
+    example = f"as in `def {method.__name__}(self, old: bank_v1.Bank) -> None`"
+    if hasattr(method, "txraft_kind"):
+        raise TypeError(f"{name} is a @migration, so it can't be a @{method.txraft_kind}; remove that")
+    kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
+    if any(is_kind(method) for is_kind in kinds):
+        raise TypeError(f"{name} is a @migration, so it can have neither `async` nor `yield`")
+    parameters = [*inspect.signature(method).parameters.values()]
+    if len(parameters) != 2 or parameters[1].kind > parameters[1].POSITIONAL_OR_KEYWORD:
+        raise TypeError(f"{name} must take one argument, the old machine, {example}")
+    try:
+        old = typing.get_type_hints(method).get(parameters[1].name)
+    except (NameError, AttributeError) as error:
+        raise TypeError(f"{name}: {error}; import the old class at the top of the file") from None
+    if not is_machine(old):
+        raise TypeError(f"the type of the parameter of {name} must be the old class, {example}")
+    return old

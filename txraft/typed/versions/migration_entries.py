@@ -1,0 +1,471 @@
+"""
+The switch from an old class to a new one, as entries of the log. `txraft.node.deployments.migrations` decides when to
+append them.
+
+A `Begin` fixes the state to migrate. Each server then migrates a copy of it, while the old class still answers queries.
+An `End` says whether the copies replace the state. A replay obeys that entry, whatever the method does by then: an
+abandoned attempt stays abandoned, and a switch must give the state that it gave the first time.
+
+The leader appends no command between the two. If one gets there all the same, it voids the attempt.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+from twisted.logger import Logger
+
+from txraft.core.levels import Level
+from txraft.errors import WrongVersion
+from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SWITCH, UPGRADE
+from txraft.typed.model.machine import Machine, has_store
+from txraft.typed.model.parts import full_name, set_state, state_of
+from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, transactions_of
+from txraft.typed.snapshots.digest import METHOD
+from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
+from txraft.typed.values.encoding import Codec
+from txraft.typed.values.types import reads
+from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
+from txraft.typed.versions.run_migration import Alive, copy_as, migrate
+from txraft.typed.versions.schemas import InForce, Method, Schema, follow, upgrades
+
+if TYPE_CHECKING:
+    from txraft.typed.state_machine import TypedStateMachine
+
+
+MAX_PROBLEM = 600
+"""The characters of an exception that the log keeps."""
+
+_LENGTH_BYTES = 4
+
+
+class Begin(msgspec.Struct, frozen=True, tag="begin"):
+    """
+    An entry that begins a migration.
+
+    :ivar after: the versions that it replaces, by path. If others are in force, the entry has no effect.
+    :ivar schemas: those of the new class and of its parts, by path.
+    :ivar offer: see `Switching`.
+    """
+
+    after: dict[str, int]
+    schemas: dict[str, Schema]
+    offer: str
+
+
+class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
+    """
+    An entry that ends a migration.
+
+    :ivar index: that of the `Begin`. If that one isn't pending, this entry has no effect.
+    :ivar digest: of the new state, on which all members agree. Empty: the attempt is abandoned.
+    :ivar problem: why the same code needn't try again. Empty: it may. With the index 0, an operator has said so.
+    """
+
+    index: int
+    digest: str = ""
+    problem: str = ""
+
+
+class Pending(msgspec.Struct, frozen=True):
+    """A `Begin` without an `End`. Its index, time and elapsed time are those that the method sees."""
+
+    position: tuple[int, int, int]
+    begin: Begin
+
+
+class Switches(msgspec.Struct, frozen=True, omit_defaults=True):
+    """
+    What the replicated state knows of migrations.
+
+    :ivar index: of the last `End` that has switched the class; 0 if there is none.
+    :ivar failed: the offer of the last attempt, if that was abandoned for a `problem`.
+    """
+
+    pending: Pending | None = None
+    index: int = 0
+    failed: str = ""
+    problem: str = ""
+
+
+_entries = Codec(Begin | End)
+_results = Codec(tuple[str, str, bytes])
+
+
+class Switching:
+    """
+    The migrations of one replica. See `txraft.node.deployments.migrations.Switching` for what the node uses.
+
+    :ivar state: the replicated part.
+    """
+
+    _log = Logger()
+
+    def __init__(self, replica: TypedStateMachine, lineage: Lineage) -> None:
+        self._replica, self._lineage = replica, lineage
+        self._offers = {each: _offer_of(each) for each in lineage.migrations}
+        self.old_files = ", ".join(dict.fromkeys(title_of(each.old).rpartition(".")[0] for each in lineage.migrations))
+        self.state = Switches()
+        self._attempt: Attempt | None = None
+
+    @property
+    def _due(self) -> Migration | None:
+        replica = self._replica
+        # The old class itself may be ahead of the cluster. Its upgrade comes first.
+        if replica.upgrade is not None or replica.in_force is None or not self._offers:
+            return None
+        return self._lineage.following(replica.running_class)
+
+    @property
+    def offer(self) -> str:
+        due = self._due
+        return "" if due is None else self._offers[due]
+
+    @property
+    def title(self) -> str:
+        due, pending = self._due, self.state.pending
+        version = pending.begin.schemas[""].version if pending else version_of(due.new) if due else 0
+        name, active = self._lineage.newest.__name__, self._replica.version_in_force
+        return f"migration of {name} from version {active} to {version}"
+
+    @property
+    def is_old(self) -> bool:
+        return self._replica.in_force is None or self._replica.running_class != self._lineage.newest
+
+    @property
+    def may_begin(self) -> bool:
+        in_force = self._replica.in_force
+        return in_force is not None and in_force.level >= Level.V0_3
+
+    @property
+    def pending_index(self) -> int:
+        return self.state.pending.position[0] if self.state.pending else 0
+
+    @property
+    def switched_index(self) -> int:
+        return self.state.index
+
+    @property
+    def problem(self) -> str:
+        return self.state.problem if self.state.failed == self.offer else ""
+
+    def begin(self) -> bytes:
+        due = self._due
+        assert due is not None
+        return SWITCH + _entries.encode(Begin(self._replica.versions(), self._lineage.schemas(due.new), self.offer))
+
+    def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
+        return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
+
+    def attempt(self) -> Attempt | None:
+        pending, due = self.state.pending, self._due
+        if pending is None or due is None or pending.begin.offer != self.offer:
+            return None
+        self._attempt = Attempt(self._replica, due, pending)
+        return self._attempt
+
+    def restore(self, state: Switches) -> None:
+        """A snapshot has replaced the replica's state."""
+        self.state, self._attempt = state, None
+
+    def void(self) -> None:
+        """The state is about to change, so the result of a pending attempt would be outdated."""
+        if self.state.pending is not None:
+            self.restore(msgspec.structs.replace(self.state, pending=None))
+
+    def apply(self, data: bytes, position: tuple[int, int, int]) -> None:
+        """
+        Apply a `Begin` or an `End`.
+
+        :raises WrongVersion: the entry switches the class, and this server can't make the state that it names.
+        """
+        entry, pending = _entries.decode(data[len(SWITCH) :]), self.state.pending
+        if isinstance(entry, Begin):
+            if pending is None and entry.after == self._replica.versions():
+                self.restore(Switches(Pending(position, entry), self.state.index))
+        elif entry.index != self.pending_index:
+            return
+        elif pending is not None and entry.digest:
+            self._switch(pending, entry.digest, position[0])
+            self.restore(Switches(None, position[0]))
+        else:
+            failed = pending.begin.offer if pending is not None and entry.problem else ""
+            self.restore(Switches(None, self.state.index, failed, entry.problem))
+
+    def _switch(self, pending: Pending, digest: str, index: int) -> None:
+        replica, attempt = self._replica, self._attempt
+        if attempt is None or not attempt.is_loaded or attempt.digest != digest:
+            migration = _migration_for(self._lineage, replica.running_class, replica.version_in_force, pending.begin)
+            attempt = Attempt(replica, migration, pending)
+            try:
+                attempt.run()
+            except STOPPING:
+                raise
+            except BaseException as error:
+                raise _not_repeated(migration, index, f"now it raises {_problem_of(error)}") from None
+            # Another release may have another kind of digest.
+            if attempt.digest != digest and attempt.digest.partition(":")[0] == digest.partition(":")[0]:
+                raise _not_repeated(migration, index, "now it gives another state")
+        replica.become(attempt.successor)
+        name = self._lineage.newest.__name__
+        self._log.info("version {version} of {name} is in force", version=replica.version_in_force, name=name)
+
+    def run_all(self) -> None:
+        """Put the newest class in force at once, outside of a cluster. :raises Exception: see `migrate`."""
+        replica = self._replica
+        while True:
+            self.void()
+            if (upgrade := replica.next_upgrade(Level.V0_3, True)) is not None:
+                replica.apply(replica.position[0], [upgrade], replica.position[1])
+            elif (due := self._due) is not None:
+                begin = Begin(replica.versions(), self._lineage.schemas(due.new), self.offer)
+                attempt = Attempt(replica, due, Pending(replica.position, begin))
+                attempt.run()
+                replica.become(attempt.successor)
+            else:
+                return
+
+
+class Attempt:
+    """
+    One server's run of a migration. See `txraft.node.deployments.migrations.Attempt`.
+
+    :ivar successor: a replica of the new class. It has the new state when `is_loaded` is true.
+    """
+
+    def __init__(self, replica: TypedStateMachine, migration: Migration, pending: Pending) -> None:
+        assert replica.in_force is not None
+        self._replica, self._migration, self._position = replica, migration, pending.position
+        self._in_force = after_switch(replica.in_force, pending.begin.schemas)
+        self._pid = os.getpid()
+        self._machines = [(replica.machine, migration.old)]
+        self.digest = self.problem = ""
+        self.is_loaded = False
+        # The child writes the new rows to this file. It has no name, so it must be open before the fork.
+        self._file = None
+        if has_store(migration.new):
+            assert replica.txraft_files is not None
+            self._file = new_store(migration.new).new_file(replica.txraft_files.directory)
+
+    def _new_replica(self) -> TypedStateMachine:
+        made = type(self._replica)(self._migration.new)
+        made.follow_from(self._in_force, self._position)
+        return made
+
+    def _migrate(self, alive: Alive) -> tuple[bytes, list[bytes], str]:
+        """Return the description of the new rows, the chunks of the new attributes, and the digest of both."""
+        migration, old, successor = self._migration, self._replica.machine, self._new_replica()
+        # A forked child has its own copy.
+        if os.getpid() == self._pid:
+            old = copy_as(migration.old, migration.old, self._replica.state())
+        for name in ("now", "elapsed", "random"):
+            vars(old).pop(name, None)
+        old._position = self._position
+        with contextlib.ExitStack() as closing:
+            rows, store = self._old_rows(old, closing), store_in(successor.machine)
+            if store is not None:
+                closing.callback(store.close)
+                store.begin_migration(rows, self._file, alive)
+            chunks = migrate(migration, old, successor.machine, alive)
+            if (old_store := store_in(old)) is not None and old_store.trouble is not None:
+                # The method has caught it.
+                raise old_store.trouble
+            described = b"" if store is None else store.end_migration(alive)
+            parts = sorted(successor.digest(_now_and_then(alive)).items())
+        digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
+        return described, chunks, f"{METHOD}:{digest}"
+
+    def _old_rows(self, old: Machine, closing: contextlib.ExitStack) -> object:
+        """Let `old` read the rows of its `Database`. Return them if the new class takes them over, and else None."""
+        transactions, migration = transactions_of(old), self._migration
+        if transactions is None:
+            return None
+        is_dropped = migration.drops(transactions.path)
+        if not is_dropped and self._file is None:
+            raise ValueError(
+                f"{migration.name} would lose old.{transactions.path}: the new class has no Database. Convert its "
+                f"rows, and write @migration(drop={[*migration.drop, transactions.path]!r})"
+            )
+        rows = cast(Store, store_in(self._replica.machine)).freeze()
+        transactions.serve()
+        closing.callback(transactions.store.close)
+        transactions.store.install(rows)
+        return None if is_dropped else rows
+
+    def run(self) -> None:
+        """Do at once what `compute` and `load` do. :raises BaseException: see `migrate`."""
+        described, chunks, digest = self._migrate(lambda: None)
+        for _ in self._load(chunks, digest, described):
+            pass
+
+    def compute(self, alive: Alive) -> bytes:
+        digest, problem, described, chunks = "", "", b"", list[bytes]()
+        try:
+            described, chunks, digest = self._migrate(alive)
+        except BaseException as error:
+            problem = _problem_of(error)
+        head = _results.encode((digest, problem, described))
+        return b"".join([len(head).to_bytes(_LENGTH_BYTES), head, *chunks])
+
+    def load(self, result: bytes) -> Iterator[None]:
+        first = _LENGTH_BYTES + int.from_bytes(result[:_LENGTH_BYTES])
+        digest, self.problem, described = _results.decode(result[_LENGTH_BYTES:first])
+        if self.problem:
+            return
+        try:
+            yield from self._load(
+                (result[at : at + PIECE_BYTES] for at in range(first, len(result), PIECE_BYTES)), digest, described
+            )
+        except Exception as error:
+            self.problem = _problem_of(error)
+
+    def _load(self, chunks: Iterable[bytes], digest: str, described: bytes) -> Iterator[None]:
+        # Each server gets its state from the chunks, as after a restart. So none has what a snapshot would lose.
+        reader = Reader(image_of(self._migration.new))
+        for chunk in chunks:
+            reader.add(chunk)
+            yield
+        self.successor = self._new_replica()
+        set_state(self.successor.machine, reader.finish())
+        if (store := store_in(self.successor.machine)) is not None:
+            store.adopt(self._file, described)
+        self._machines.append((self.successor.machine, self._migration.new))
+        self.digest, self.is_loaded = digest, True
+
+    def release(self) -> Iterator[None]:
+        self._file = None
+        for machine, kind in self._machines:
+            if machine is not self._replica.machine and (store := store_in(machine)) is not None:
+                store.close()
+            for value in _unshared(machine, kind) if machine is not self._replica.machine else ():
+                while isinstance(value, dict | list | set) and value:
+                    pop = value.popitem if isinstance(value, dict) else value.pop
+                    for _ in range(min(len(value), PIECE_ITEMS)):
+                        pop()
+                    yield
+
+
+def _unshared(machine: Machine, kind: Any) -> list[object]:
+    """Return the values that only this machine has. A command may have put a constant of a module into the state."""
+    state = state_of(machine, kind)
+    # The references are those of the machine, of `state`, and of the argument.
+    return [state[name] for name in state if sys.getrefcount(state[name]) <= 3]
+
+
+def _now_and_then(alive: Alive) -> Callable[[int], None]:
+    """Return a `progress` for a digest. A sign of life takes several times as long as the digest of a record."""
+    left = PIECE_ITEMS
+
+    def progress(count: int) -> None:
+        nonlocal left
+        left -= count
+        if left < 0:
+            left = PIECE_ITEMS
+            alive()
+
+    return progress
+
+
+def _offer_of(migration: Migration) -> str:
+    code = fingerprinted(migration.new)
+    text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _problem_of(error: BaseException) -> str:
+    try:
+        text = str(error)
+    except Exception:
+        text = ""
+    place = "".join(f" ({line.replace('raised by the servers at ', '')})" for line in lines_of(error))
+    return _storable(f"{type(error).__name__}: {text[:MAX_PROBLEM]}".removesuffix(": ") + place)
+
+
+def _storable(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+def _migration_for(lineage: Lineage, running: Any, version: int, begin: Begin) -> Migration:
+    """:raises WrongVersion: these classes can't repeat a migration that the log has."""
+    migration = lineage.between(running, lineage.running(begin.schemas))
+    if migration is None:
+        raise WrongVersion(
+            f"the log of this server migrates {lineage.newest.__name__} from version {version} to "
+            f"{begin.schemas[''].version}, but the class has no such @migration. Put the method and the old file back, "
+            "and keep them until the servers say that they can go; see docs/deploy.md#migrations"
+        )
+    return migration
+
+
+def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
+    return WrongVersion(
+        f"{migration.name} has migrated the cluster's state at entry {index}, but {why}. Put back the code that ran "
+        "then. To correct its result, write a migration to the next version; see docs/deploy.md#migrations"
+    )
+
+
+# -- calls
+
+
+def after_switch(before: InForce, schemas: Mapping[str, Schema]) -> InForce:
+    """Return what is in force when a migration has replaced `before`. Old calls stay if the new class accepts them."""
+    new = follow(None, schemas[""], before.level, {path: each for path, each in schemas.items() if path})
+    methods = [
+        {full_name(path, name): method for path, each in side.items() for name, method in each.methods.items()}
+        for side in (before.schemas, schemas)
+    ]
+    kept = set()
+    for tag in before.calls:
+        name, count, _ = tag.split("/")
+        if name in methods[1] and _accepts(methods[1][name], methods[0][name], int(count)):
+            kept.add(tag)
+    return msgspec.structs.replace(new, calls=sorted({*new.calls, *kept}))
+
+
+def _accepts(new: Method, old: Method, count: int) -> bool:
+    """Return whether a call of the old method with so many arguments is a call of the new one."""
+    pairs = zip(new.parameters, old.parameters[:count], strict=False)
+    return (
+        new.is_command == old.is_command
+        and count in tags_of("", new.parameters)
+        and all(after.name == before.name and reads(after.type, before.type) for after, before in pairs)
+    )
+
+
+# -- without a state
+
+
+def require_log_fit(
+    lineage: Lineage, in_force: InForce | None, switches: Switches, log: Iterable[tuple[int, bytes]]
+) -> None:
+    """See `txraft.typed.state_machine.require_fit`."""
+    schemas = in_force.schemas if in_force else {}
+    running = lineage.running(schemas) if schemas else lineage.newest
+    pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
+    for index, data in log:
+        versions = {path: each.version for path, each in schemas.items()}
+        if data.startswith(SWITCH):
+            entry = _entries.decode(data[len(SWITCH) :])
+            if isinstance(entry, Begin):
+                pending = pending or ((index, entry) if entry.after == versions else None)
+            elif pending is not None and entry.index == pending[0]:
+                if entry.digest:
+                    running, schemas = (
+                        _migration_for(lineage, running, versions[""], pending[1]).new,
+                        pending[1].schemas,
+                    )
+                pending = None
+            continue
+        pending = None
+        if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
+            upgrade = upgrades.decode(data[len(UPGRADE) :])
+            if upgrade.applies_to(schemas):
+                schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}
+                running = lineage.running(schemas)

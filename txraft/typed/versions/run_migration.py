@@ -1,0 +1,292 @@
+"""
+Runs one migration: makes the state of a new class from that of an old one.
+
+Values change their classes on the way through a snapshot (`txraft.typed.snapshots.image`), which names classes without
+their modules. So they keep all that a restart keeps, and the result is sure to fit into a snapshot.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from types import CodeType
+from typing import Any
+
+from txraft.typed.model.machine import OWN_PARTS, TAKES_PARTS, Machine, make
+from txraft.typed.model.parts import Part, full_name, layout_of, parts_in, set_state, state_of
+from txraft.typed.snapshots.image import Image, Reader, Unwritable, image_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, classes_in, family_of, record_of
+from txraft.typed.values.types import describe, reads, show
+from txraft.typed.versions.migration import Migration, title_of
+
+Alive = Callable[[], None]
+
+
+def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> list[bytes]:
+    """
+    Give a new machine its state, and return that as the chunks of an image.
+
+    :param old: it is useless afterwards, so pass a copy.
+    :param alive: called after each step, except in the user's method.
+    :raises Exception: what the method raises, or a `ValueError` for data that would be lost or can't be stored.
+    """
+    old_state = state_of(old, migration.old)
+    carried = {name: old_state[name] for name in carried_by(migration)}
+    names = _Translation(migration, is_carried=True)
+    set_state(new, _read(image_of(migration.new), names.write(carried), alive, is_upgrade=True))
+    # This comes first, since the method may empty what it reads.
+    excused = _empty_and_named(migration, old_state)
+    read = _run(migration, old, new)
+    left = old_state.keys() - carried.keys() - excused
+    _require_nothing_lost(migration, left - read)
+    _require_converted(migration, left)
+    names = _Translation(migration, is_carried=False)
+    chunks = [*_paced(names.write(state_of(new, migration.new)), alive)]
+    if not names.has_translated:
+        return chunks
+    image = image_of(migration.new)
+    set_state(new, _read(image, chunks, alive))
+    return [*_paced(image.write(state_of(new, migration.new)), alive)]
+
+
+def copy_as(machine: Any, source: Any, state: Mapping[str, object]) -> Machine:
+    """Return an object of the class `machine` with a copy of a state. It is that of `source`, or an earlier version."""
+    made = make(machine)
+    set_state(made, _read(image_of(machine), image_of(source).write(state), lambda: None, machine != source))
+    return made
+
+
+def _paced(chunks: Iterable[bytes], alive: Alive) -> Iterator[bytes]:
+    for chunk in chunks:
+        alive()
+        yield chunk
+
+
+def _read(image: Image, chunks: Iterable[bytes], alive: Alive, is_upgrade: bool = False) -> dict[str, Any]:
+    reader = Reader(image, is_upgrade)
+    for chunk in _paced(chunks, alive):
+        reader.add(chunk)
+    return reader.finish()
+
+
+# -- what is carried over
+
+
+def carried_by(migration: Migration) -> list[str]:
+    """Return the attributes that a migration carries over, by their names with the path."""
+    new_parts, found = layout_of(migration.new).parts, []
+    for path, part in layout_of(migration.old).parts.items():
+        if path in new_parts:
+            fitting = {name for name in _fitting(part, new_parts[path]) if not migration.drops(part.full(name))}
+            # The attributes of our own parts refer to each other, so they stay together.
+            if not fitting >= (own := _own_attributes(part)):
+                fitting -= own
+            found += [part.full(name) for name in part.attributes if name in fitting]
+    return found
+
+
+def _fitting(old: Part, new: Part) -> set[str]:
+    return {
+        name for name, kind in old.attributes.items() if name in new.attributes and _fits(new.attributes[name], kind)
+    }
+
+
+def _fits(new: Any, old: Any) -> bool:
+    """Return whether each value of the type `old` means the same in the type `new`."""
+    enums = {kind.__name__: kind for kind in classes_in([new]) if family_of(kind) == ENUM}
+    pairs = [(enums.get(kind.__name__, kind), kind) for kind in classes_in([old]) if family_of(kind) == ENUM]
+    return reads(describe(new), describe(old)) and all(_class_fits(*pair) for pair in pairs)
+
+
+def _class_fits(new: Any, old: Any) -> bool:
+    """Return whether the objects of one class can become objects of another one, and lose nothing."""
+    if family_of(old) == ENUM:
+        values = [member.value for member in new.__members__.values()]
+        members = old.__members__.items()
+        return all(
+            new[name].value == it.value if name in new.__members__ else it.value in values for name, it in members
+        )
+    if family_of(old) == ROW:
+        return bool(new._fields == old._fields)
+    before, after = record_of(old), record_of(new)
+    added = {name for key, name in after.fields.items() if key not in before.fields}
+    return before.fields.keys() <= after.fields.keys() and all(map(after.has_default, added))
+
+
+def _own_attributes(part: Part) -> set[str]:
+    """Return the attributes that one of txraft's classes declares."""
+    ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(OWN_PARTS)]
+    return {name for each in ours for name in inspect.get_annotations(each)} & part.attributes.keys()
+
+
+class _Translation:
+    """
+    Writes values so that the new class reads them. An object of an old class gets the name of the new one.
+
+    :ivar has_translated: whether there was such an object.
+    """
+
+    def __init__(self, migration: Migration, is_carried: bool) -> None:
+        self.migration, self.is_carried, self.has_translated = migration, is_carried, False
+        old, new = image_of(migration.old), image_of(migration.new)
+        self.old_classes = [*old.classes.values()]
+        labels = old.labels if is_carried else new.labels
+        self._image = new.with_names({name: _Names(self, each) for name, each in new.classes.items()}, labels)
+
+    def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
+        """See `Image.write`."""
+        return self._image.write(state)
+
+
+class _Names:
+    """Stands for the `Classes` of one attribute."""
+
+    def __init__(self, translation: _Translation, new: Classes) -> None:
+        self._translation, self._new = translation, new
+        self.name_of = functools.cache(self._name_of)
+
+    def find(self, family: str, name: str) -> type | None:
+        return self._new.find(family, name)
+
+    def _name_of(self, kind: type) -> str:
+        translation, family, name = self._translation, family_of(kind), self._new.name_of(kind)
+        if self._is_new(kind) or not any(each.name_of(kind) for each in translation.old_classes):
+            return name
+        translation.has_translated = True
+        twin = self._new.find(family, kind.__name__)
+        if twin is not None and self._is_new(twin):
+            if _class_fits(twin, kind) and (family != RECORD or _types_fit(twin, kind)):
+                return self._new.name_of(twin)
+            why = f"it doesn't fit {title_of(twin)}"
+        elif family == ENUM and translation.is_carried:
+            # The new annotation has the same values under another name. The reader converts them.
+            return kind.__name__
+        else:
+            why = f"the new version has no class {kind.__name__}"
+        advice = "name the attribute in `drop`, and convert it" if translation.is_carried else "convert it"
+        raise Unwritable(f"a {title_of(kind)}, but {why}; {advice} in {translation.migration.name}")
+
+    def _is_new(self, kind: type) -> bool:
+        """Return whether a snapshot can name this class when the old file has gone."""
+        if self._new.declares(kind):
+            return True
+        old, new = (
+            class_of(each).__module__ for each in (self._translation.migration.old, self._translation.migration.new)
+        )
+        return self._new.name_of(kind) == kind.__name__ and (kind.__module__ != old or old == new)
+
+
+def _types_fit(new: Any, old: Any) -> bool:
+    try:
+        return reads(describe(new), describe(old))
+    except (TypeError, NameError):
+        # A class that no annotation names may have fields of any type.
+        return True
+
+
+# -- the method
+
+
+def _run(migration: Migration, old: Machine, new: Machine) -> set[str]:
+    """Call the method. Return the attributes of the old machine that it has read."""
+    read: set[str] = set()
+    layout, old_parts, new_parts = layout_of(migration.old), parts_in(old), parts_in(new)
+    for path, part in old_parts.items():
+        members = {name: _watched(name, full_name(path, name), read) for name in layout.parts[path].attributes}
+        kind: Any = type(part)
+        object.__setattr__(
+            part, "__class__", type(kind)(kind.__name__, (kind,), {"__module__": kind.__module__, **members})
+        )
+    paths = {id(part): path for path, part in old_parts.items()}
+
+    def take_part(owner: str, name: str, value: object) -> None:
+        path = full_name(owner, name)
+        if id(value) not in paths:
+            raise TypeError(f"self.{path} is a part; assign a part of the old machine to it, or change its attributes")
+        _take_part(migration, paths[id(value)], old_parts, path, new_parts)
+
+    for path, part in new_parts.items():
+        vars(part)[TAKES_PARTS] = functools.partial(take_part, path)
+    try:
+        result = migration.method(new, old)
+    finally:
+        for part in new_parts.values():
+            del vars(part)[TAKES_PARTS]
+    if result is not None and result is not new:
+        raise TypeError(
+            f"{migration.name} returns a {type(result).__name__}, which would be lost; change `self` instead"
+        )
+    return read
+
+
+def _watched(name: str, full: str, read: set[str]) -> property:
+    def get(machine: Machine) -> object:
+        read.add(full)
+        return machine.__dict__[name]
+
+    return property(get, lambda machine, value: machine.__dict__.__setitem__(name, value))
+
+
+def _take_part(migration: Migration, source: str, old: dict[str, Machine], path: str, new: dict[str, Machine]) -> None:
+    """Carry a part over to another name, as for `self.outbox = old.mails`."""
+    before, after = layout_of(migration.old).parts[source], layout_of(migration.new).parts[path]
+    fitting = _fitting(before, after)
+    for name in sorted(_own_attributes(before) - fitting):
+        what = f"has the type {show(describe(after.attributes[name]))}" if name in after.attributes else "is missing"
+        raise TypeError(
+            f"old.{source} doesn't fit self.{path}, whose {name} {what}. "
+            f"For jobs with other payloads, call self.{path}.migrate_from(old.{source}, convert)"
+        )
+    for name in fitting:
+        vars(new[path])[name] = getattr(old[source], name)
+    for name in sorted({*before.parts} & {*after.parts}):
+        _take_part(migration, before.full(name), old, after.full(name), new)
+
+
+# -- what would be lost
+
+
+def _empty_and_named(migration: Migration, state: Mapping[str, object]) -> set[str]:
+    """Return the empty attributes that the method would read if they had data, as in a loop that has nothing to do."""
+    named = _names_in(inspect.unwrap(migration.method).__code__)
+    empty = (name for name, value in state.items() if value is None or (isinstance(value, Sized) and not len(value)))
+    return {name for name in empty if name.rpartition(".")[2] in named}
+
+
+def _names_in(code: CodeType) -> set[str]:
+    return {*code.co_names}.union(*(_names_in(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _require_nothing_lost(migration: Migration, unread: set[str]) -> None:
+    lost = {name for name in unread if not migration.drops(name)}
+    for path, part in layout_of(migration.old).parts.items():
+        own = {*map(part.full, _own_attributes(part))}
+        if path and (lost & own or (part.attributes and lost >= {*map(part.full, part.attributes)})):
+            lost = lost - {*map(part.full, part.attributes)} | {path}
+    if lost:
+        names = sorted(name for name in lost if not any(name.startswith(f"{other}.") for other in lost))
+        raise ValueError(
+            f"{migration.name} would lose {', '.join(f'old.{name}' for name in names)}: the new class has nothing "
+            f"with that name and a compatible type, and the method doesn't read all of it. Convert the data, or write "
+            f"@migration(drop={[*migration.drop, *names]!r})"
+        )
+
+
+def _require_converted(migration: Migration, read: set[str]) -> None:
+    """To read data doesn't save it if the method can't reach the new state, as with `cents = ...` for `self.cents`."""
+    names = sorted(name for name in read if not migration.drops(name))
+    if names and not _uses_self(inspect.unwrap(migration.method).__code__):
+        raise ValueError(
+            f"{migration.name} reads old.{names[0]}, but never uses `self`, so that data would be lost. "
+            "Assign the converted data to an attribute of `self`, or name the old one in `drop`"
+        )
+
+
+def _uses_self(code: CodeType) -> bool:
+    # Newer Pythons load two variables with one instruction.
+    operands = (each.argval for each in dis.get_instructions(code) if each.opcode in dis.haslocal)
+    used = {name for operand in operands for name in (operand if isinstance(operand, tuple) else [operand])}
+    return code.co_varnames[0] in {*used, *code.co_cellvars} or "super" in code.co_names

@@ -1,0 +1,295 @@
+"""
+What a version of a machine looks like, and whether it can replace another one.
+
+The version in force is part of the replicated state. All servers change it at the same entry of the log, when each of
+them has the new class. Until then, a server with the new class does what the old one does: it refuses calls that the
+version in force doesn't have, and its new attributes don't count.
+
+Each part of a machine has a version and a schema of its own. In its owner's schema, it is an attribute of the type
+`PART`. So a server whose class lacks the part stops, also if its release knows nothing of parts. One entry puts the
+versions of all parts in force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.core.levels import Level
+from txraft.errors import WrongVersion
+from txraft.typed.calls.methods import Parameter, is_command, signature_of, tags_of
+from txraft.typed.model.machine import Machine
+from txraft.typed.model.parts import Part, full_name, layout_of
+from txraft.typed.model.parts import methods_of as methods_of
+from txraft.typed.model.revisions import REVISION, revision_of
+from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
+from txraft.typed.snapshots.digest import outline_of
+from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
+from txraft.typed.values.records import Classes, classes_in
+from txraft.typed.values.types import Description, describe, reads, show
+
+PART = "part"
+
+MIGRATE = "Undo this, or write a migration: see docs/deploy.md#migrations"
+
+
+class Method(msgspec.Struct, frozen=True, array_like=True):
+    """A command or query."""
+
+    is_command: bool
+    parameters: tuple[Parameter, ...]
+
+
+class Schema(msgspec.Struct, frozen=True):
+    """
+    A version of a machine: its commands and queries, and the types of its attributes.
+
+    :ivar wakes: whether the class has a method `wake`.
+    :ivar digest: empty. Releases 0.2 and 0.3 kept a digest of the class's code here.
+    :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
+        defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
+        such as a subclass. These are keys without a value, which all releases keep in their snapshots.
+        A `Database` has its tables and its limit here, see `txraft.typed.model.stores`. txraft's other parts have their
+        `revision` here.
+    """
+
+    version: int
+    methods: dict[str, Method]
+    attributes: dict[str, Description]
+    wakes: bool
+    digest: str = ""
+    constants: dict[str, bytes] = {}
+
+    @property
+    def revision(self) -> int:
+        """See `txraft.typed.model.revisions`."""
+        return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
+
+    def is_ahead_of(self, other: Schema) -> bool:
+        """Return whether the user's version or txraft's revision is higher."""
+        return self.version > other.version or self.revision > other.revision
+
+
+class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
+    """
+    An entry that puts a version in force.
+
+    :ivar after: the version that it replaces, or 0. If another one is in force, the entry has no effect.
+    :ivar state: initial values of the attributes that the version before lacks. So they are equal on all servers, even
+        if a later class has other ones.
+    :ivar level: the `Level` that all members have. An entry that only raises it repeats the version in force.
+    :ivar parts: the same for each part, by path, also for parts of parts. Their own `level` and `parts` are left out.
+        The entry has no effect if the `after` of any of them isn't in force.
+    """
+
+    after: int
+    schema: Schema
+    state: bytes
+    level: int = Level.V0_2.value
+    parts: dict[str, Upgrade] = {}
+
+    def applies_to(self, in_force: Mapping[str, Schema]) -> bool:
+        """Return whether this entry has an effect. If it hasn't, another leader's entry has come first."""
+        replacing = {path: each for path, each in {"": self, **self.parts}.items() if each.after}
+        return replacing.keys() == in_force.keys() and all(
+            each.after == in_force[path].version and each.schema.revision >= in_force[path].revision
+            for path, each in replacing.items()
+        )
+
+
+class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
+    """
+    The version in force.
+
+    :ivar calls: the tags of the calls that it carries out, see `txraft.typed.calls.methods`. Those of earlier versions
+        are included, because old clients still use them.
+    :ivar level: the `Level` of calls, outcomes and snapshots.
+    :ivar parts: the schema of each part, by path. Their calls are in `calls`.
+    """
+
+    schema: Schema
+    calls: list[str]
+    level: int = Level.V0_2.value
+    parts: dict[str, Schema] = {}
+
+    @property
+    def schemas(self) -> dict[str, Schema]:
+        """The schemas of the root and of all parts, by path."""
+        return {"": self.schema, **self.parts}
+
+
+upgrades = Codec(Upgrade)
+_any = Codec(Any)
+
+
+def schema_of(machine: Any, path: str = "") -> Schema:
+    """
+    Return the schema of a class, or that of one of its parts.
+
+    :raises TypeError: a method or an attribute has a type that can't be encoded, or the version isn't a number.
+    """
+    part = layout_of(machine).parts[path]
+    version = part.machine.version
+    if type(version) is not int or version < 1:
+        raise TypeError(f"{part.machine.__name__}.version is {version!r}; use a whole number from 1 on")
+    methods = {name: Method(is_command(each), signature_of(each).parameters) for name, each in part.methods.items()}
+    attributes = {name: describe(kind) for name, kind in part.attributes.items()} | dict.fromkeys(part.parts, PART)
+    wakes = part.machine.wake is not Machine.wake
+    constants = _constants(types_in(part)) | _outlines(part) | constants_of(machine, part)
+    if (revision := revision_of(part.machine._txraft_revision, classes_in(types_in(part)))) > 1:
+        constants[REVISION] = _any.encode(revision)
+    return Schema(version, methods, attributes, wakes, "", constants)
+
+
+def types_of(machine: Any) -> list[Any]:
+    """Return the annotations of the attributes and parameters of a machine and its parts."""
+    return [kind for part in layout_of(machine).parts.values() for kind in types_in(part)]
+
+
+def types_in(part: Part) -> list[Any]:
+    """Return the annotations of one part's attributes and parameters."""
+    parameters = (kind for method in part.methods.values() for kind in signature_of(method).types)
+    return [*part.attributes.values(), *parameters]
+
+
+def _constants(types: list[Any]) -> dict[str, bytes]:
+    """Return the values of all enum members and the defaults of all fields in these types. See `Schema`."""
+    constants: dict[str, bytes] = {}
+    for part in [part for kind in types for part in parts_of(kind)]:
+        match part:
+            case kinds.EnumType():
+                values = {name: member.value for name, member in part.cls.__members__.items()}
+            case kinds.DataclassType() | kinds.StructType() | kinds.NamedTupleType():
+                values = {field.name: field.default for field in part.fields if field.default is not msgspec.NODEFAULT}
+            case _:
+                continue
+        for name, value in values.items():
+            try:
+                constants[f"{part.cls.__name__}.{name}"] = _any.encode(value)
+            except TypeError as error:
+                raise TypeError(f"{part.cls.__name__}.{name}: {why_unencodable(value) or error}") from None
+    return constants
+
+
+def _outlines(part: Part) -> dict[str, bytes]:
+    """Return what a later version must know about undeclared classes, to compare its state with this version's."""
+    undeclared = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
+    return dict.fromkeys(sorted(map(outline_of, undeclared)), _any.encode(None))
+
+
+def follow(
+    before: InForce | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
+) -> InForce:
+    """Return what is in force when `schema` and the schemas of these parts have replaced `before`."""
+    calls = {
+        tag
+        for path, each in {"": schema, **(parts or {})}.items()
+        for name, method in each.methods.items()
+        for tag in tags_of(full_name(path, name), method.parameters).values()
+    }
+    level = int(max(level, before.level if before else 0))
+    return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}))
+
+
+def require_all_compatible(name: str, own: Mapping[str, Schema], in_force: Mapping[str, Schema]) -> None:
+    """Like `require_compatible`, for the schemas of a machine and its parts, by path."""
+    # An owner comes first, and misses a part that `own` lacks.
+    for path in sorted(in_force):
+        steps = path.split(".") if path else []
+        owners = [".".join(steps[:count]) for count in range(len(steps))]
+        # An owner chooses the type arguments and the class of its part.
+        may_differ = any(own[each].version > in_force[each].version for each in owners)
+        require_compatible(".".join([name, *steps]), own[path], in_force[path], may_differ)
+
+
+def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: bool = False) -> None:
+    """
+    Check that a server with the class `own` can carry on data of the version `in_force`.
+
+    :param name: the name of the class, for messages. That of a part is followed by the path.
+    :param may_differ: the class needs no higher version for a change.
+    :raises WrongVersion: it can't. The message says why, and what to do.
+    """
+    old, new = in_force.version, own.version
+    owner = name.rpartition(".")[0]
+    if new < old:
+        raise WrongVersion(
+            f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here"
+        )
+    if own.revision < in_force.revision:
+        raise WrongVersion(f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here")
+    may_differ |= own.revision > in_force.revision
+    changes = [*_changes(in_force, own)]
+    # A higher version wouldn't help for other tables.
+    may_differ |= not all(is_compatible for _, is_compatible in _changes_of_store(in_force.constants, own.constants))
+    if new == old and changes and not may_differ:
+        advice = (
+            f"Raise the `version` of its class or of {owner}" if owner else f"Write `version = {old + 1}` in the class"
+        )
+        raise WrongVersion(
+            f"{name} has changed, but its version is still {old}: {'; '.join(text for text, _ in changes)}. "
+            f"{advice}, or undo the change"
+        )
+    problems = [text for text, is_compatible in changes if not is_compatible]
+    if problems:
+        what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
+        raise WrongVersion(f"{what}: {'; '.join(problems)}. {MIGRATE}")
+
+
+def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
+    """Yield a text for each difference, and whether the new version can read the old one's calls and state."""
+    for name in sorted(old.methods | new.methods):
+        before, after = old.methods.get(name), new.methods.get(name)
+        if before != after:
+            can_read = not before or (after is not None and _reads_calls(after, before))
+            yield _change(*(each and _show_method(name, each) for each in (before, after))), can_read
+    for name in sorted(old.attributes | new.attributes):
+        was, now = old.attributes.get(name), new.attributes.get(name)
+        if was != now:
+            can_read = was is None or (now is not None and reads(now, was))
+            yield _change(*(each and f"{name}: {show(each)}" for each in (was, now))), can_read
+    for name in sorted(old.constants.keys() & new.constants):
+        if old.constants[name] != new.constants[name] and not is_of_store(name) and name != REVISION:
+            yield _change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
+    yield from _changes_of_store(old.constants, new.constants)
+    if old.wakes != new.wakes:
+        yield _change(*("wake()" if each.wakes else None for each in (old, new))), new.wakes
+
+
+def _changes_of_store(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Iterator[tuple[str, bool]]:
+    for name in sorted(filter(is_of_store, {*old, *new} - {SQL})):
+        was, now = (_any.decode(each[name]) if name in each else None for each in (old, new))
+        if was != now and name == MAX_BYTES:
+            yield _change(f"max_bytes={was}", f"max_bytes={now}"), True
+        elif was != now:
+            yield _change(was, now), False
+
+
+def _reads_calls(new: Method, old: Method) -> bool:
+    """Return whether calls of the old method mean the same to the new one."""
+    pairs = list(zip(new.parameters, old.parameters, strict=False))
+    return (
+        new.is_command == old.is_command
+        and len(pairs) == len(old.parameters)
+        and all(after.name == before.name and reads(after.type, before.type) for after, before in pairs)
+        # Callers leave out defaults, so the servers must fill in the same ones for ever.
+        and all(before.default in (None, after.default) for after, before in pairs)
+        and all(added.default is not None for added in new.parameters[len(pairs) :])
+    )
+
+
+def _change(old: Any, new: Any) -> str:
+    if old and new:
+        return f"`{old}` is now `{new}`"
+    return f"`{old}` is missing" if old else f"`{new}` is new"
+
+
+def _show_method(name: str, method: Method) -> str:
+    texts = [
+        f"{each.name}: {show(each.type)}" + (f" = {_any.decode(each.default)!r}" if each.default is not None else "")
+        for each in method.parameters
+    ]
+    return f"@{'command' if method.is_command else 'query'} {name}({', '.join(texts)})"

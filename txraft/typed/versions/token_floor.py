@@ -1,0 +1,48 @@
+"""
+Keeps tokens and ids from repeating after a restore or a recovery.
+
+Such a cluster has lost the end of its history, so it doesn't know the highest token that was issued. Its first leader
+appends one entry that raises the counters to a floor: the entry's time of day in microseconds. No cluster issues a
+million tokens a second, so each floor is above all tokens from before, also above those after an earlier floor.
+`txraft.node.token_floor` decides when to append the entry.
+
+A part with such counters has a method `_raise_counters(floor)`, which does nothing if they are that high already. It
+must work with each version of the part, since a backup may have any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from txraft.typed.calls.prefixes import FLOOR
+from txraft.typed.model.machine import Machine, is_txrafts
+
+MAX_FLOOR = 2**53 - 2**50
+"""JavaScript and Lua count exactly up to 2**53. Only a clock that is set beyond the year 2219 gets here."""
+
+
+class Floor(msgspec.Struct, frozen=True, array_like=True):
+    """The last floor, and the cluster that has logged it. It is replicated state."""
+
+    cluster_id: str = ""
+    value: int = 0
+
+    def after(self, entry: bytes, time_ms: int) -> Floor:
+        """Return the floor after an entry. Only the first entry of a cluster counts."""
+        cluster_id = entry[len(FLOOR) :].decode()
+        if cluster_id == self.cluster_id:
+            return self
+        return Floor(cluster_id, max(self.value, min(1000 * time_ms, MAX_FLOOR)))
+
+    def raise_counters(self, parts: Iterable[Machine]) -> None:
+        """Call this again when there are new parts. The lost history may have had them, too."""
+        for part in parts:
+            if self.value and has_counters(type(part)):
+                part._raise_counters(self.value)  # type: ignore[attr-defined]
+
+
+def has_counters(part: type[Machine]) -> bool:
+    """Return whether a class is one of txraft's parts that issue tokens or ids."""
+    return is_txrafts(part) and hasattr(part, "_raise_counters")
