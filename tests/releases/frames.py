@@ -1,7 +1,7 @@
 """
 Messages of the peer and the client protocol, and entries that txraft itself puts into the log.
 
-data/0.2/frames.json has those of release 0.2 as that release encoded them. data/0.3/frames.json has all of them.
+For each release, data/RELEASE/frames.json has those that the release knew, as it encoded them.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
+from txraft.node.deployments.rules import Standing
 from txraft.node.diagnosis.reason import Reason
 from txraft.sessions import comparisons as c
 
@@ -128,3 +129,31 @@ COMPARISONS = {
     "Report without a digest": c.Report(6, "s2", 2, 4, problem="no memory", asks_again=True),
 }
 """The entries 1 to 7 of a log. The frame "comparisons" is the table after them, as a snapshot has it."""
+
+# -- new in release 0.4
+
+MESSAGES_0_4 = {
+    "AppendEntriesResponse 0.4": m.AppendEntriesResponse(5, 9, 4, readiness=3, priority=71),
+    "TimeoutNow 0.4": m.TimeoutNow(5, is_ordered=True),
+}
+HELLOS_0_4 = {
+    "Hello 0.4": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,locks=1,txraft-parts=2", level=4, version="0.4.0"),
+}
+REQUESTS_0_4 = {
+    "client Hello 0.4": wire.Hello(1, True, packs=True),
+    "Pack": wire.Pack(2, "4-26de5b64", 7, 5, b"\xc0\xc5\x92\xc4\x01a\xc4\x01b"),
+    "StaleQuery": wire.StaleQuery(3, b"query", 72),
+}
+REPLIES_0_4 = {
+    "Welcome 0.4": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d", answers_stale=True),
+    "Costs": wire.Costs({"deposit": 73, "mails.put": 74}),
+}
+STANDING = Standing("9fa1b47655bc", False, True, False, 75, "snapshot", True)
+DEPLOYMENT = {
+    "Activate": c.Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
+    "Check 0.4": _CHECK,
+    "partial Report": c.Report(2, "s1", 1, 0, "typed 2, version 1", {"balances": b"same"}, is_partial=True),
+    "Report of changed code": c.Report(2, "s2", 2, problem="changed code", changed_parts=("balances",)),
+    "second Activate": c.Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 3),
+}
+"""The entries 1 to 5 of a log. The frame "deployment" is the table after them, as a snapshot has it."""

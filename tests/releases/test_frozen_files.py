@@ -5,7 +5,7 @@ For each release, `data` has the data directories of two clusters of one server,
 store with users, and the typed machine in the module beside them. Clients wrote everything twice. What is named
 "snapshot" is in the snapshot and in the backup. What is named "log" came afterwards, so it is replayed. The clusters of
 0.3 had a second member until their last entries, so that they compared their replicas.
-tests/storage/test_old_data.py has release 0.1.
+tests/storage/test_old_data.py has release 0.1, and test_files_of_0_4.py has release 0.4.
 
 These files are never made again. If a test fails, servers in production won't start after an upgrade.
 """

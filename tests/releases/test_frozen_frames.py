@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pathlib
 
+import msgspec
 import pytest
 
 from tests.releases import frames
@@ -14,6 +15,7 @@ from txraft.core.log import LogSlice
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
+from txraft.node.deployments import rules
 from txraft.sessions import comparisons
 from txraft.typed.calls import wire
 
@@ -27,6 +29,9 @@ BETWEEN_SERVERS = [
         ("0.2", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.3", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.3", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
+        ("0.4", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
+        ("0.4", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
+        ("0.4", frames.MESSAGES_0_4, frames.HELLOS_0_4, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -72,13 +77,40 @@ def test_joined_requests_and_replies_are_read(release):
     assert wire.Reader(wire.Reply, 4096).feed(replies) == [REPLIES["Result"], REPLIES["Refused"]]
 
 
-def test_the_replies_that_are_new_in_0_3_are_read():
-    stream = b"".join(FRAMES["0.3"][name] for name in frames.REPLIES_0_3)
-    assert wire.Reader(wire.Reply, 4096).feed(stream) == [*frames.REPLIES_0_3.values()]
+@pytest.mark.parametrize(
+    ("release", "kind", "values"),
+    [
+        ("0.3", wire.Reply, frames.REPLIES_0_3),
+        ("0.4", wire.Reply, frames.REPLIES_0_3 | frames.REPLIES_0_4),
+        ("0.4", wire.Request, frames.REQUESTS_0_4),
+    ],
+    ids=["0.3-from", "0.4-from", "0.4-to"],
+)
+def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
+    stream = b"".join(FRAMES[release][name] for name in values)
+    assert wire.Reader(kind, 4096).feed(stream) == [*values.values()]
 
 
-def test_the_report_of_a_server_is_read():
-    assert reports.decode(FRAMES["0.3"]["ServerReport"]) == frames.SERVER_REPORT
+@pytest.mark.parametrize("release", ["0.3", "0.4"])
+def test_the_report_of_a_server_is_read(release):
+    assert reports.decode(FRAMES[release]["ServerReport"]) == frames.SERVER_REPORT
+
+
+def test_what_a_server_of_0_4_says_about_its_code_is_read():
+    payload = FRAMES["0.4"]["Standing"]
+    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.Standing)) == (rules.STANDING, frames.STANDING)
+
+
+def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code():
+    replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
+    for index, (name, entry) in enumerate(frames.DEPLOYMENT.items(), 1):
+        assert comparisons.decode(FRAMES["0.4"][name]) == entry
+        replayed.apply(comparisons.Point(index, 1000 + index), FRAMES["0.4"][name])
+    records = FRAMES["0.4"]["deployment"]
+    assert restored.read(records, restored.read(records, 0)) == len(records)
+    assert replayed.code == restored.code == frames.DEPLOYMENT["second Activate"]
+    assert restored.of("name.0.0a1b2c3d").changed == {"s2": ("balances",)}
+    assert b"".join(replayed.records()) == records, "servers of 0.4 get these in snapshots"
 
 
 def test_the_entries_of_comparisons_and_their_table_give_the_same_alarm():

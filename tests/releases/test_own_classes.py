@@ -44,7 +44,7 @@ class Only:
         return getattr(self._whole, name)
 
 
-@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3"])
+@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3", "0.4"])
 def test_each_member_that_an_interface_has_gained_has_a_default(release):
     old = members(release)
     gained = {
@@ -56,7 +56,7 @@ def test_each_member_that_an_interface_has_gained_has_a_default(release):
     assert gained == set()
 
 
-@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3"])
+@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3", "0.4"])
 def test_a_cluster_with_the_members_of_a_release_alone_commits_and_takes_snapshots(release, monkeypatch):
     old = members(release)
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import http.client
+import json
 import pathlib
 import subprocess
+from contextlib import closing
 
 import pytest
 
-from tests.support.processes import ROOT, TWISTD
+from tests.support.processes import DEADLINE_S, ROOT, TWISTD
 
-RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9"}
+RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9", "0.4": "8abd7ae4"}
 
 
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
@@ -28,3 +31,16 @@ def server_command(directory: pathlib.Path) -> list[str]:
     plugins = f"import twisted.plugins as p; p.__path__[:] = [{str(directory / 'twisted' / 'plugins')!r}]"
     twistd = [*TWISTD[:-1], f"{plugins}; {TWISTD[-1]}"]
     return ["env", f"PYTHONPATH={directory}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
+
+
+def post_with_key(port: int, method: str, arguments: dict[str, object], key: str) -> tuple[int, object]:
+    """Return the status of a call at an `api_port`, and the result or the exception's name. 0: there is no answer."""
+    headers = {"Content-Type": "application/json", "Idempotency-Key": key}
+    try:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)) as connection:
+            connection.request("POST", f"/call/{method}", json.dumps(arguments), headers)
+            answer = connection.getresponse()
+            body = json.load(answer)
+    except (OSError, http.client.HTTPException):
+        return 0, None
+    return answer.status, body if answer.status == 200 else body.get("exception")
