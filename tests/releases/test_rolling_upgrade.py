@@ -26,19 +26,24 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
-from tests.support.releases import RELEASES, check_out, server_command
+from tests.support.releases import RELEASES, check_out, post_with_key, server_command
 from txraft.client import connect
 from txraft.parts import Coordinator
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
+WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
+IN_THE_SOAK = ("0.2", "0.3")
+"""The gate upgrades the key-value store from the first release and from the last one."""
 
 
 @pytest.fixture(scope="module")
 def release(request, tmp_path_factory):
-    """A directory with the packages of a release, from the repository's history."""
-    return check_out(request.param, tmp_path_factory.mktemp("release"))
+    """A directory with the packages of a release, from the repository's history. It is named like the release."""
+    directory = tmp_path_factory.mktemp("release") / request.param
+    directory.mkdir()
+    return check_out(request.param, directory)
 
 
 class Servers:
@@ -48,6 +53,7 @@ class Servers:
         self.all = three_servers(directory, "log_keep_entries=0", *settings, port_key=port_key)
         self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
         self._stack, self._release = stack, release
+        self.old_snapshot_format = 4 if release.name == "0.4" else 3
         for server in self.all:
             path = server.directory / "raft.conf"
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
@@ -141,7 +147,7 @@ def upgrade(servers, writer):
     c.kill()
     writer.has_gone_on()
     servers.start_new(c)
-    assert servers.snapshot_format(a) < 4
+    assert servers.snapshot_format(a) <= servers.old_snapshot_format
     terminate(b.process)
     writer.has_gone_on()
     servers.start_new(b)
@@ -151,7 +157,11 @@ def upgrade(servers, writer):
     assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
 
 
-@pytest.mark.parametrize("release", RELEASES, indirect=True)
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(each, marks=[pytest.mark.soak] * (each in IN_THE_SOAK)) for each in RELEASES],
+    indirect=True,
+)
 def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stack, release):
     servers = Servers(tmp_path, stack, release)
     for server in servers.all:
@@ -163,25 +173,24 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
 
 
 class Caller:
-    """Like `Writer`, for a `Depot`. Each round adds 1 to its total, and puts a job."""
+    """Like `Writer`, for a typed machine. It calls a function again and again, and keeps the results."""
 
-    def __init__(self, machine):
-        self.totals, self.errors = [], []
-        self._machine, self._stopping = machine, threading.Event()
+    def __init__(self, call, pause_s=0.005):
+        self.results, self.errors = [], []
+        self._call, self._pause_s, self._stopping = call, pause_s, threading.Event()
         self._thread = threading.Thread(target=self._work, daemon=True)
         self._thread.start()
 
     def _work(self):
         try:
-            while not self._stopping.wait(0.005):
-                self._machine.mails.put("a mail")
-                self.totals.append(self._machine.add(1))
+            while not self._stopping.wait(self._pause_s):
+                self.results.append(self._call())
         except Exception as error:
             self.errors.append(error)
 
     def has_gone_on(self):
-        goal = len(self.totals) + 15
-        wait_until(lambda: len(self.totals) >= goal or self.errors, "more calls")
+        goal = len(self.results) + 15
+        wait_until(lambda: len(self.results) >= goal or self.errors, "more calls")
         assert not self.errors
 
     def stop(self):
@@ -199,13 +208,76 @@ def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
     machine = stack.enter_context(connect(importlib.import_module("depot").Depot, addresses, timeout=DEADLINE_S))
     token = machine.locks.acquire("report", "claim", timedelta(hours=1))
-    caller = Caller(machine)
+    caller = Caller(lambda: machine.mails.put("a mail") and machine.add(1))
     stack.callback(caller.stop)
     upgrade(servers, caller)
     caller.stop()
-    assert (caller.errors, caller.totals) == ([], [*range(1, len(caller.totals) + 1)])
-    assert (machine.add(0), machine.mails.totals().put) == (len(caller.totals), len(caller.totals))
+    assert (caller.errors, caller.results) == ([], [*range(1, len(caller.results) + 1)])
+    assert (machine.add(0), machine.mails.totals().put) == (len(caller.results), len(caller.results))
     assert machine.locks.token("report", "claim") == token == 1
+
+
+def order_with_key(api_ports, number):
+    """Send an order until a server answers, as a caller of HTTP should. Return the order's id."""
+    ports, answers = itertools.islice(itertools.cycle(api_ports), number % 3, None), []
+
+    def is_answered():
+        answers.append(post_with_key(next(ports), "order", {"customer": f"key {number}"}, str(number)))
+        return answers[-1][0] not in (0, 503, 504)
+
+    wait_until(is_answered, "a server answers")
+    assert answers[-1][0] == 200, answers
+    return answers[-1][1]
+
+
+def send_mails(machine, errors):
+    """Work in batches until the job "last". A command completes each job, and notes its payload."""
+    try:
+        for job in machine.mails.work("orders", lease=timedelta(hours=1), batch=8):
+            with job:
+                if job.payload == "last":
+                    return
+                machine.sent(job.id, job.token)
+    except Exception as error:
+        errors.append(error)
+
+
+@pytest.mark.parametrize("release", ["0.4"], indirect=True)
+def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, stack, release, monkeypatch):
+    monkeypatch.syspath_prepend(WORKS.parent)
+    servers, api_ports = Servers(tmp_path, stack, release, "state_machine=works:Works", port_key="client_port"), []
+    for server, port in zip(servers.all, free_ports(3), strict=True):
+        api_ports.append(port)
+        with (server.directory / "raft.conf").open("a") as file:
+            file.write(f"api_port={port}\n")
+        shutil.copy(WORKS, server.directory)
+        servers.start_old(server)
+    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
+    machine = stack.enter_context(connect(importlib.import_module("works").Works, addresses, timeout=DEADLINE_S))
+    numbers = itertools.count()
+
+    def order_twice():
+        """Also repeat an earlier key, whose answer may have come in the other release's snapshot."""
+        number = next(numbers)
+        ids = machine.order(f"call {number}"), order_with_key(api_ports, number)
+        return *ids, order_with_key(api_ports, number // 2)
+
+    caller = Caller(order_twice, pause_s=0.02)
+    stack.callback(caller.stop)
+    worker = threading.Thread(target=send_mails, args=[machine, caller.errors], daemon=True)
+    worker.start()
+    upgrade(servers, caller)
+    caller.stop()
+    count = 2 * len(caller.results)
+    wait_until(lambda: machine.mails.totals().finished == count or caller.errors, "all mails are sent")
+    machine.mails.put("last", queue="orders")
+    worker.join(DEADLINE_S)
+    assert caller.errors == []
+    assert caller.results == [(2 * n + 1, 2 * n + 2, n // 2 * 2 + 2) for n in range(count // 2)]
+    assert machine.counts() == (count, count)
+    mails = [f"'Thank you, {way} {number}'" for number in range(count // 2) for way in ("call", "key")]
+    assert sorted(each for each in machine.contents() if each.startswith("'Thank")) == sorted(mails)
+    servers.wait_until_equal()
 
 
 @pytest.mark.soak
