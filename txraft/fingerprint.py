@@ -44,10 +44,13 @@ class Code:
 
     :ivar fingerprint: 12 hexadecimal digits.
     :ivar modules: a hash of each module, by name. Messages use them to say which module has changed.
+    :ivar libraries: the version of each installed distribution that these modules import, by name. They count as code,
+        too, but the fingerprint doesn't cover them.
     """
 
     fingerprint: str
     modules: dict[str, str] = attrs.field(eq=False)
+    libraries: dict[str, str] = attrs.field(eq=False, factory=dict)
 
 
 def parse(source: str | bytes) -> ast.Module:
@@ -91,7 +94,8 @@ def code_of(machine: Any) -> Code | None:
 def with_libraries(code: Code, libraries: typing.Iterable[tuple[str, str]]) -> Code:
     """Return code whose fingerprint also covers these libraries. Each is a name and a version."""
     hashes = {name: _hash(version) for name, version in libraries}
-    return Code(_hash(f"{code.fingerprint} {sorted(hashes.items())}"), code.modules | hashes)
+    fingerprint = _hash(f"{code.fingerprint} {sorted(hashes.items())}")
+    return attrs.evolve(code, fingerprint=fingerprint, modules=code.modules | hashes)
 
 
 def _classes_in(machine: Any) -> Iterator[type]:

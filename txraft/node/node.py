@@ -48,6 +48,7 @@ from txraft.errors import (
 )
 from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
+from txraft.node.deployments.kept_code import IKeptCode
 from txraft.node.deployments.migrations import Migrations
 from txraft.node.deployments.rules import Deployments
 from txraft.node.deployments.stopping import Stopping
@@ -105,6 +106,7 @@ class RaftNode(Service):
     :ivar raft: the core; None before the start.
     :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
+    :ivar kept_code: the copies of the user's source; None if there are none. Set it before the start.
     :ivar checks: functions that tell what else is wrong with this server. Append yours.
     :ivar on_report: called with the sender and the payload of each `Report` of another server.
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
@@ -118,6 +120,7 @@ class RaftNode(Service):
     _is_beginning_write = _is_written = False
 
     logins: Any = None
+    kept_code: IKeptCode | None = None
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(

@@ -74,6 +74,7 @@ class State:
         """:param code: of a machine that has no attribute `code` for it. A migration changes that of a typed one."""
         self.code = self._code = code
         self.changed_index = self.doubt_index = 0
+        self.ignores_libraries = False
         self.is_foreign, self.is_trusted = False, True
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
@@ -411,7 +412,7 @@ def prepare(store: ISnapshotStore, state: State, snapshot: Snapshot) -> Generato
 
     Fails with `StorageError`.
     """
-    restoring = _Restoring(state, snapshot)
+    restoring = Restoring(state, snapshot)
     reader: ISnapshotReader = yield store.open(snapshot)
     try:
         chunk: bytes | None = yield reader.next_chunk()
@@ -429,7 +430,7 @@ def prepare(store: ISnapshotStore, state: State, snapshot: Snapshot) -> Generato
     return restoring.finish
 
 
-class _Restoring:
+class Restoring:
     """
     A state that is being prepared from a snapshot.
 

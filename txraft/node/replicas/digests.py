@@ -81,9 +81,13 @@ class Digester:
         if self._forker is None:
             return fail(ChildFailed("the state is large, and this server can't fork"))
         began = self.cpu_s()
-        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self._compute(_every(INLINE_VALUES, alive))))
+        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self.compute(alive)))
         fork_ms = int((self.cpu_s() - began) * 1000)
         return done.addCallback(self._from_child, fork_ms)
+
+    def compute(self, alive: Callable[[], None]) -> Digest:
+        """Digest the state in one go, and call `alive` now and then. This is a job for a child."""
+        return self._compute(_every(INLINE_VALUES, alive))
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
         digest = self._note(msgspec.msgpack.decode(data or b"", type=Digest))

@@ -1,0 +1,113 @@
+"""
+What a node needs from the copies of the user's source that its server keeps, and what a child does with one.
+
+A restarted server may lack the code that its log needs. So a fresh interpreter imports a copy of that code, applies the
+entries, and makes a snapshot. `txraft.node.deployments.replays` decides when, and `txraft.server.kept_source` has the
+files and the processes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+import attrs
+from twisted.internet.defer import Deferred
+from zope.interface import Interface
+
+from txraft.core.log import EntryRun
+from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import WrongVersion
+from txraft.fingerprint import code_of
+from txraft.interfaces import IStateMachine
+from txraft.node.replicas.digests import Digester
+from txraft.node.state import Restoring, State
+from txraft.seams import ISnapshotStore, Snapshot
+from txraft.sessions.comparisons import Report, differing_parts
+
+
+@attrs.frozen
+class Replay:
+    """
+    An order to apply entries with the code that was active at them.
+
+    :ivar fingerprint: of that code.
+    :ivar snapshot: the state before the first entry; None: the initial state.
+    :ivar meta: what the new snapshot stands for. Its `last_index` is the last entry to apply.
+    :ivar expected: this server's last digest among these entries; None if there is none.
+    :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
+    """
+
+    fingerprint: str
+    snapshot: Snapshot | None
+    meta: SnapshotMeta
+    expected: Report | None = None
+    ignores_libraries: bool = False
+
+
+class IKeptCode(Interface):
+    """
+    The copies of the user's source on one server. A copy has the code of a class, and that of its old classes.
+
+    The Deferreds fail with `ChildFailed` or `StorageError`, whose message tells an operator why. Cancelling one kills
+    its child, and leaves nothing behind.
+    """
+
+    def has(fingerprint: str) -> bool:
+        """Return whether a copy has this code. It is called in each tick, so it must not touch the disk."""
+
+    def keep_only(fingerprints: Collection[str]) -> None:
+        """Delete the copies that have none of these codes, in the background. That of this start always stays."""
+
+    def probe(fingerprint: str) -> Deferred[None]:
+        """Fire when a child has imported this code, and has made a machine with it."""
+
+    def replay(order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+        """Let a child do `replay`, and fire when `store` has the snapshot of the result."""
+
+
+def replay(
+    machine: IStateMachine,
+    order: Replay,
+    sessions: Iterable[bytes],
+    chunks: Iterable[bytes],
+    runs: Iterable[EntryRun],
+    alive: Callable[[], None],
+) -> State:
+    """
+    Return the state after an order's entries. This is the job of a child, with a new machine of the kept code.
+
+    :param sessions: the chunks of the table of sessions in `order.snapshot`. They are read before `chunks`.
+    :param alive: called after each chunk and each run.
+    :raises WrongVersion: the result isn't known to be what the active code has made.
+    :raises FatalError: see `State.apply`.
+    """
+    state = State(machine, code=code_of(type(machine)))
+    state.ignores_libraries = order.ignores_libraries
+    if order.snapshot is not None:
+        restoring = Restoring(state, order.snapshot)
+        for add, source in ((restoring.add_sessions, sessions), (restoring.add, chunks)):
+            for chunk in source:
+                add(chunk)
+                alive()
+        restoring.finish()
+    for run in runs:
+        state.apply(run)
+        alive()
+        if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
+            _require_digest(state, order.expected, alive)
+    if state.doubt_index:
+        raise WrongVersion(f"the copy isn't the code that was active at entry {state.doubt_index}")
+    return state
+
+
+def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -> None:
+    digester = Digester(state, None)
+    if digester.machine is None:
+        return
+    method, digest = str(digester.machine.digest_method), digester.compute(alive)
+    found = Report(expected.index, expected.server_id, expected.directory, method=method, digests=digest.parts)
+    if parts := differing_parts(found, [expected]):
+        raise WrongVersion(
+            f"it gives another state than it gave the first time, in {', '.join(parts)}. A command may read the "
+            "environment, a file or a clock"
+        )
