@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections import Counter
 
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import LogLevel, globalLogPublisher
@@ -14,7 +15,7 @@ from txraft.errors import ChildFailed, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, SnapshotWay
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import IForker
-from txraft.node.snapshots.taking import RETRY_S, URGENT_RETRY_S, SnapshotTaker
+from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, URGENT_RETRY_S, SnapshotTaker
 from txraft.node.state import State
 from txraft.sessions.table import SessionTable
 
@@ -181,6 +182,29 @@ class TakerTests(SynchronousTestCase):
         self.assertEqual(snapshot.meta.last_index, 7)
         self.assertEqual({*self.server.chunks(snapshot)}, {b"state at 7"})
         self.assertAlmostEqual(self.taker.status().stall_s, 0.006)
+
+    def slices_of_large_chunks(self, log_growth):
+        """Return how many chunks each slice has. A chunk takes no time, and the log grows when the snapshot begins."""
+        made_at = []
+
+        def image():
+            for _ in range(20):
+                made_at.append(self.clock.seconds())
+                yield bytes(SLICE_BYTES // 4)
+
+        self.machine.snapshot_way, self.machine.image = SnapshotWay.INCREMENTAL, image
+        self.server.job_seconds = 1
+        self.assertTrue(self.taker.is_due(5 * SLICE_BYTES))
+        done = self.taker.take()
+        self.assertFalse(self.taker.is_due(5 * SLICE_BYTES + log_growth))
+        self.assertEqual(len(self.server.chunks(self.wait(done))), 20)
+        return [*Counter(made_at).values()]
+
+    def test_a_slice_holds_few_bytes_even_if_chunks_are_quick_to_make(self):
+        self.assertEqual(self.slices_of_large_chunks(log_growth=0), [4] * 5)
+
+    def test_slices_grow_with_the_log_so_that_the_snapshot_keeps_pace(self):
+        self.assertEqual(self.slices_of_large_chunks(log_growth=SLICE_BYTES), [4, 8, 8])
 
     def test_the_sessions_are_written_in_slices_too(self):
         self.machine.snapshot_way = SnapshotWay.INCREMENTAL

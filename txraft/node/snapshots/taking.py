@@ -8,8 +8,7 @@ turn of the reactor, so that nothing is applied between the two.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any
 
 import attrs
@@ -26,7 +25,17 @@ from txraft.node.snapshots.forking import IForker
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 
-_Write = Callable[[], Deferred[None]]
+_Write = tuple[Callable[[bytes], Deferred[None]], bytes]
+"""A method of the writer, and the chunk for it."""
+
+SLICE_BYTES = 1 << 20
+"""
+A slice ends when it has made so many bytes of chunks, even if it has time left. Large values are copied at several GB a
+second. So a limit of time alone would let a slice copy half of a state of 20 MB, and the C library keeps that memory.
+
+A slice may also make as many bytes as the log has grown since the snapshot began. Otherwise, under heavy load, the log
+would reach its limit before the snapshot is done.
+"""
 
 RETRY_S = 30.0
 """How long after a failed attempt the next one is due, in seconds."""
@@ -221,10 +230,7 @@ class SnapshotTaker:
             sessions = self._sessions.image()
             chunks = self._chunks() if way is SnapshotWay.INCREMENTAL else self._machine.snapshot()
             self.holds_state = way is SnapshotWay.INCREMENTAL and self._image is None
-            writes = chain(
-                (partial(writer.write_sessions, chunk) for chunk in sessions),
-                (partial(writer.write, chunk) for chunk in chunks),
-            )
+            writes = chain(zip(repeat(writer.write_sessions), sessions), zip(repeat(writer.write), chunks))
             return await self._in_slices(writer, writes, started)
         except Exception:  # This includes `CancelledError`.
             await writer.abort()
@@ -253,19 +259,22 @@ class SnapshotTaker:
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
         """Make chunks for one slice, and wait until they are written. So memory holds the chunks of one slice."""
-        while made := list(self._slice(writes)):
+        log_bytes = self._log_bytes
+        while made := list(self._slice(writes, SLICE_BYTES + max(0, self._log_bytes - log_bytes))):
             self._note_stall(started)
-            for write in made[:-1]:
-                write().addErrback(lambda _: None)  # If one fails, the last one fails, too.
-            await made[-1]()
+            *earlier, last = [write(chunk) for write, chunk in made]
+            for written in earlier:
+                written.addErrback(lambda _: None)  # If one fails, the last one fails, too.
+            await last
             started = self._clock.seconds()
         return await writer.commit()
 
-    def _slice(self, writes: Iterator[_Write]) -> Iterator[_Write]:
-        stop = self._clock.seconds() + self._settings.snapshot_slice_ms / 1000
-        for write in writes:
-            yield write
-            if self._clock.seconds() >= stop:
+    def _slice(self, writes: Iterator[_Write], max_bytes: int) -> Iterator[_Write]:
+        stop, size = self._clock.seconds() + self._settings.snapshot_slice_ms / 1000, 0
+        for write, chunk in writes:
+            yield write, chunk
+            size += len(chunk)
+            if size >= max_bytes or self._clock.seconds() >= stop:
                 return
 
     def _note_stall(self, started: float) -> None:
