@@ -50,7 +50,7 @@ MACHINES = {
     "deployed": "purse_2:Purse",
     "stopped": "purse_2:Purse",
 }
-STARTS = {"works": [0, 131], "restored": [131, 141], "migrated": [0, 12, 15, 22], "deployed": [21]}
+STARTS = {"works": [0, 131], "restored": [131, 141], "migrated": [0, 12, 15, 22], "deployed": [24]}
 """The snapshots from which each log can be replayed, by their last entries. 0 is the log's beginning."""
 
 
@@ -78,7 +78,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, name, sta
     assert digests(state) == FACTS[name]["digests"], "servers of 0.4 compare their replicas with ours"
 
 
-@pytest.mark.parametrize("start", [0, 11])
+@pytest.mark.parametrize("start", [0, 11, 17])
 def test_a_replay_of_the_first_codes_entries_by_the_second_code_stays_unconfirmed(tmp_path, start):
     unpack(DATA / "deployed.tar.xz", tmp_path, start)
     _, state = replay(tmp_path / "data", class_of("deployed"))
@@ -168,7 +168,7 @@ def test_a_backup_is_exported_and_restored(tmp_path, stack):
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("name", "start"),
-    [("migrated", 15), ("deployed", 21), pytest.param("restored", 131, marks=pytest.mark.soak)],
+    [("migrated", 15), ("deployed", 24), pytest.param("restored", 131, marks=pytest.mark.soak)],
 )
 def test_a_server_replays_the_log_and_serves_the_same_state(tmp_path, stack, name, start):
     unpack(DATA / f"{name}.tar.xz", tmp_path, start)
@@ -180,7 +180,7 @@ def test_a_server_replays_the_log_and_serves_the_same_state(tmp_path, stack, nam
 def test_changed_code_goes_on_from_a_clean_stop(tmp_path, stack):
     unpack(DATA / "stopped.tar.xz", tmp_path)
     for machine, _, _ in typed(tmp_path, stack, "stopped"):
-        assert machine.contents() == ["Deposit(amount=20, is_new=False)", "Deposit(amount=5000, is_new=False)", "0"]
+        assert machine.contents() == [*(f"Deposit(amount={n}, number=0, receipt=0)" for n in (20, 5000)), "0"]
 
 
 @pytest.mark.process

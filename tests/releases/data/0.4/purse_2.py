@@ -9,7 +9,8 @@ from txraft.parts import Jobs
 @dataclass
 class Deposit:
     amount: int
-    is_new: bool = False
+    number: int = 0
+    receipt: int = 0
 
 
 class Purse(Machine):
@@ -22,9 +23,9 @@ class Purse(Machine):
     def deposit(self, amount: int) -> int:
         if amount > 1000:
             raise ValueError("too much")
-        self.deposits.append(Deposit(amount, is_new=True))
         self.count += 1
-        self.receipts.put(amount)
+        # So the state shows whether the earlier writes were dropped.
+        self.deposits.append(Deposit(amount, self.count, self.receipts.put(amount)))
         return len(self.deposits)
 
     @query
