@@ -338,7 +338,7 @@ class RaftNode(Service):
         own state machine. A learner does so, too.
 
         Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped`, or with the exception that the machine's
-        `query` raised. A read can always be repeated.
+        `query` raised. A read can always be repeated. A server in quarantine or on standby fails with `Quarantined`.
 
         :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
         """
