@@ -27,7 +27,9 @@ from txraft.typed.state_machine import TypedStateMachine
 DATA = pathlib.Path(__file__).parent / "data"
 FILES = pytest.mark.parametrize("path", sorted(DATA.glob("*.json")), ids=lambda path: path.stem)
 START_MS = int(datetime(2026, 3, 29, 0, 59, 30, tzinfo=UTC).timestamp() * 1000)
-FLOOR = (START_MS + 4000) * 1000
+FLOOR = (START_MS + 5000) * 1000
+UPGRADE = b"upgrade"
+"""The step at which the newest revision becomes active. The story begins in revision 2."""
 
 
 @dataclass
@@ -77,6 +79,9 @@ def story() -> list[bytes | int | None]:
         call(mails.finish_and_claim, 6, 4, "w1"),
         call(schedule.add, "minute", cron="* * * * *", missed="none"),
         *new_in_revision_2(),
+        UPGRADE,
+        *new_in_revision_3(),
+        TypedStateMachine(Frozen).floor_entry("restored"),
         None,
         *(call(locks.renew, "two", token, seconds(20)) for token in (1, FLOOR + 1)),
         call(locks.finish_once, "hourly", "a", 3, give_back=True),
@@ -107,7 +112,7 @@ def story() -> list[bytes | int | None]:
 
 
 def new_in_revision_2() -> list[bytes | int]:
-    """Return steps after which each attribute of revision 2 is in use. They end with the floor of a restore."""
+    """Return steps after which each attribute of revision 2 is in use."""
     locks, mails, schedule = Frozen.locks, Frozen.mails, Frozen.schedule
     return [
         call(locks.once, "hourly", timedelta(hours=1), "a", "host 1"),
@@ -130,7 +135,21 @@ def new_in_revision_2() -> list[bytes | int]:
         *(call(mails.put, Mail(to), queue="batch") for to in "abcd"),
         *(call(mails.claim_next, worker, seconds(5), "batch", count=2) for worker in ("s", "t")),
         call(mails._txraft_report, "t", keep=37),
-        TypedStateMachine(Frozen).floor_entry("restored"),
+    ]
+
+
+def new_in_revision_3() -> list[bytes | int]:
+    """Return steps whose outcomes would differ in revision 2."""
+    mails = Frozen.mails
+    return [
+        call(mails.put, Mail("waits"), queue="watched"),
+        *(call(mails.put, Mail(to), queue="last", attempts=2 - (to == "c")) for to in "abcd"),
+        call(mails.finish_and_claim, 0, 0, "p", seconds(1), "last"),
+        *(call(mails.claim_next, worker, seconds(1), "last", ((0, 0),), 9) for worker in "qr"),
+        call(mails.claim_next, "r", seconds(1), "last", (), 9),
+        1,
+        call(mails.claim, "p", seconds(1), "last"),
+        call(Frozen.schedule.add, "weekly", cron="@weekly"),
     ]
 
 
@@ -151,12 +170,12 @@ def record() -> dict[str, Any]:
     def append(entry: bytes) -> None:
         log.append([elapsed_ms, text(entry), apply(replica, len(log) + 1, elapsed_ms, entry)])
 
-    append(replica.upgrade)
+    append(base64.b64decode(json.loads((DATA / "2.json").read_text())["log"][0][1]))
     for step in story():
         if step is None:
             middle = {"index": len(log), "snapshot": [*map(text, replica.snapshot())]}
         elif isinstance(step, bytes):
-            append(step)
+            append(replica.upgrade if step is UPGRADE else step)
         else:
             elapsed_ms += 1000 * step
             append(b"")

@@ -32,6 +32,7 @@ from txraft.typed import port
 
 SHORT = seconds(1)
 """A lease that tests can outlast."""
+DAY = timedelta(days=1)
 
 
 @dataclass
@@ -78,10 +79,10 @@ class Shop(Machine):
         self.mails.put(17, queue=queue, attempts=1)
 
     @command
-    def put_spoiled(self, queue: str, how: str) -> None:
+    def put_spoiled(self, queue: str, how: str, attempts: int = 1) -> None:
         payload = Picky(None)
         payload.value = {"half an emoji": "\ud83d", "large": "x" * 300_000, "an object": Ellipsis}.get(how, how)
-        self.picky.put(payload, queue=queue, attempts=1)
+        self.picky.put(payload, queue=queue, attempts=attempts, backoff=DAY)
 
     @command
     def sent(self, id: int, token: int) -> None:
@@ -182,6 +183,11 @@ def counts(shop: Shop, queue: str) -> tuple[int, int, int]:
     """Return how many jobs wait, run and have failed."""
     found = [(each.waiting, each.running, each.failed) for each in shop.mails.overview(1000) if each.name == queue]
     return found[0] if found else (0, 0, 0)
+
+
+def attempts(shop: Shop, queue: str) -> list[int]:
+    """Return how many attempts each job has used."""
+    return [each.attempt for each in shop.mails.listing(queue)]
 
 
 def waiting(shop: Shop, name: str) -> int:
@@ -756,16 +762,17 @@ async def work_on(server: Server, queue: str, body: Callable[[Any], Awaitable[ob
 def test_a_program_that_ends_after_break_gives_the_next_job_back(server: Server, shop: Shop, name: str, monkeypatch):
     monkeypatch.setattr(working, "PREFETCHED_S", 1000)
     for payload in "ab":
-        shop.mails.put(payload, queue=name, attempts=1)
+        shop.mails.put(payload, queue=name)
     asyncio.run(work_on(server, name, lambda job: asyncio.sleep(0, True)))
     wait_until(lambda: counts(shop, name) == (1, 0, 0), "the job is back")
+    assert attempts(shop, name) == [0]
 
 
 def test_a_program_that_stops_the_only_server_after_break_gives_the_next_job_back(tmp_path: pathlib.Path) -> None:
     async def main() -> list[tuple[str, int]]:
         async with serve(Shop, http_server_port=None, **settings) as server:
             for payload in "ab":
-                await server.call(Shop.mails.put, payload, attempts=1)
+                await server.call(Shop.mails.put, payload)
             async for job in server.part(Shop.mails).work():
                 async with job:
                     break
@@ -779,12 +786,28 @@ def test_a_program_that_stops_the_only_server_after_break_gives_the_next_job_bac
 def test_a_loop_that_nothing_ends_gives_the_next_job_back_at_the_exit(shop: Shop, name: str, monkeypatch) -> None:
     monkeypatch.setattr(working, "PREFETCHED_S", 1000)
     for payload in "ab":
-        shop.mails.put(payload, queue=name, attempts=1)
+        shop.mails.put(payload, queue=name)
     with contextlib.closing(iter(shop.mails.work(name))) as loop:
         with next(loop):
             pass
+        assert counts(shop, name) == (0, 1, 0)
         working._leave_at_exit()
-        assert counts(shop, name) == (1, 0, 0)
+        assert (counts(shop, name), attempts(shop, name)) == ((1, 0, 0), [0])
+
+
+def test_each_client_claims_a_last_attempt_only_when_its_loop_asks(run: Run, shop: Shop, name: str) -> None:
+    async def work(client: Any) -> None:
+        async for job in client.part(Shop.mails).work(name, batch=64):
+            async with job:
+                pass
+            seen.append([each.state for each in await client.call(Shop.mails.listing, name)])
+            if not seen[-1]:
+                break
+
+    seen = []
+    fill(shop, name, 3, attempts=1)
+    run(work)
+    assert seen == [["waiting", "waiting"], ["waiting"], []]
 
 
 def test_a_job_that_is_done_when_its_client_closes_is_finished(server: Server, shop: Shop, name: str) -> None:
@@ -904,17 +927,13 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
     wait_until(lambda: name not in queues(), "the queue ends")
 
 
-# -- batches, and jobs that put starts
+# -- batches
 
 
 @pytest.fixture
 def patient(monkeypatch) -> None:
     """Lets all jobs count as short, and keeps a batch, however busy this host is. Leases must be `DAY`."""
     monkeypatch.setattr(working, "PREFETCHED_S", 1000)
-    monkeypatch.setattr(working, "LEASE", DAY)
-
-
-DAY = timedelta(days=1)
 
 
 def fill(shop: Shop, queue: str, count: int, **options: Any) -> None:
@@ -942,10 +961,11 @@ def test_each_client_works_in_batches_and_reports_them_when_it_stops(run, shop, 
                     worker.stop()
 
     seen, calls = [], []
-    fill(shop, name, 15, attempts=1)
+    fill(shop, name, 15, backoff=DAY)
     spoil_calls(monkeypatch, calls.append)
     run(work)
-    assert (seen, counts(shop, name), len(records)) == ([*range(seen[0], seen[0] + 13)], (2, 0, 1), 1)
+    assert (seen, counts(shop, name), len(records)) == ([*range(seen[0], seen[0] + 13)], (3, 0, 0), 1)
+    assert attempts(shop, name) == [1, 0, 0]
     # Batches of 1, 4, 6 and 4 jobs.
     assert [each for each in calls if each != "_txraft_jobs_of"] == [
         *("claim_next", "claim_next", "fail", "claim_next", "claim_next", "_txraft_report", "leave")
@@ -953,7 +973,7 @@ def test_each_client_works_in_batches_and_reports_them_when_it_stops(run, shop, 
 
 
 def test_a_slow_job_gives_its_batch_back_and_reports_what_is_done(shop: Shop, name: str, patient, records) -> None:
-    fill(shop, name, 6, attempts=1)
+    fill(shop, name, 6)
     worker = shop.mails.work(name, lease=DAY, batch=64)
     with contextlib.closing(iter(worker)) as loop:
         with next(loop):
@@ -972,7 +992,7 @@ def test_a_slow_job_gives_its_batch_back_and_reports_what_is_done(shop: Shop, na
 
 @pytest.mark.parametrize("how", ["break", "exit", "ctrl-c", "sys.exit", "closed in a job"])
 def test_the_end_of_a_loop_in_a_batch_repeats_no_job_and_keeps_none(shop: Shop, name: str, patient, how: str) -> None:
-    fill(shop, name, 5, attempts=1)
+    fill(shop, name, 5)
     with contextlib.closing(iter(shop.mails.work(name, lease=DAY, batch=64))) as loop:
         begin_a_batch(loop)
         assert counts(shop, name) == (0, 4, 0)
@@ -989,7 +1009,8 @@ def test_the_end_of_a_loop_in_a_batch_repeats_no_job_and_keeps_none(shop: Shop, 
             with pytest.raises((KeyboardInterrupt, SystemExit)), next(loop):
                 raise KeyboardInterrupt if how == "ctrl-c" else SystemExit
             loop.close()
-        assert counts(shop, name) == {"sys.exit": (2, 0, 1), "closed in a job": (2, 0, 0)}.get(how, (3, 0, 0))
+        used = {"sys.exit": [1, 0, 0], "closed in a job": [0, 0]}.get(how, [0, 0, 0])
+        assert (counts(shop, name), attempts(shop, name)) == ((len(used), 0, 0), used)
 
 
 @pytest.mark.parametrize("how", ["half an emoji", "large", "refused"])
@@ -997,14 +1018,14 @@ def test_a_bad_payload_in_a_batch_fails_only_its_own_job(shop, name, how, patien
     monkeypatch.setattr(port, "MAX_RESULT_BYTES", 200_000)
     good = ["a", "b", "x" * 70_000, "d", "e"]
     for each in (*good[:3], how, *good[3:]):
-        shop.put_spoiled(name, each)
+        shop.put_spoiled(name, each, attempts=2)
     seen = []
     for job in shop.picky.work(name, lease=DAY, batch=64):
         with job:
             seen.append(job.payload.value)
         if len(seen) == len(good):
             break
-    assert (seen, [each.state for each in shop.picky.listing(name)]) == (good, ["failed"])
+    assert (seen, [(each.state, each.attempt) for each in shop.picky.listing(name)]) == (good, [("waiting", 1)])
 
 
 def test_a_subclass_that_limits_the_running_jobs_gets_each_claim(shop: Shop, name: str, patient) -> None:
@@ -1018,73 +1039,26 @@ def test_a_subclass_that_limits_the_running_jobs_gets_each_claim(shop: Shop, nam
         assert shop.limited.cancel(shop.limited.put("d", queue=name))
 
 
-def test_with_each_client_put_starts_the_job_and_the_watch_delivers_it(run, shop, name, patient, monkeypatch) -> None:
-    async def work(client: Any) -> None:
-        async for job in (worker := client.part(Shop.mails).work(name, lease=DAY)):
-            async with job:
-                seen.append((job.payload, job.attempt, job.is_last_attempt, job.is_held, calls.count("claim_next")))
-            if job.payload == "b":
-                worker.stop()
-            else:
-                await client.call(Shop.mails.put, "b", queue=name, attempts=1)
-
-    seen, calls = [], []
-    for module in (state, working):
-        monkeypatch.setattr(module, "FIRST_LEASE", seconds(100))
-    shop.mails.put("a", queue=name)
-    spoil_calls(monkeypatch, calls.append)
-    run(work)
-    assert (seen, counts(shop, name)) == ([("a", 1, False, True, 1), ("b", 1, True, True, 2)], (0, 0, 0))
-
-
-@pytest.mark.parametrize(("late_s", "is_held"), [(0, [True, False, False]), (60, [True, True, True])])
-def test_a_job_from_put_is_trusted_for_its_first_lease_or_claimed_if_it_is_late(
-    shop: Shop, name: str, patient, monkeypatch, late_s: float, is_held: list[bool]
-) -> None:
-    for module in (state, working):
-        monkeypatch.setattr(module, "FIRST_LEASE", seconds(100))
-    slow = SlowAnswers(monkeypatch, Jobs.put)
-    shop.mails.put("a", queue=name)
-    with contextlib.closing(iter(shop.mails.work(name, lease=DAY))) as loop:
+def test_the_leases_of_a_batch_count_from_the_request(shop: Shop, name: str, patient, monkeypatch) -> None:
+    fill(shop, name, 3)
+    slow = SlowAnswers(monkeypatch, Jobs._txraft_jobs_of)
+    with contextlib.closing(iter(shop.mails.work(name, lease=DAY, batch=64))) as loop:
         with next(loop):
             pass
-        shop.mails.put("b", queue=name)
-        slow.now = late_s
         with next(loop) as job:
-            seen = slow.held_at(lambda: job.is_held, 88, 91, 1000)
-    assert seen == is_held
+            trusted_s = leases.TRUSTED * DAY.total_seconds()
+            seen = slow.now, slow.held_at(lambda: job.is_held, trusted_s - 1, trusted_s + 1)
+    assert seen == (slow.DELAY_S, [True, False])
 
 
-def test_a_long_job_from_put_gets_its_whole_lease(shop: Shop, name: str, patient) -> None:
+def test_servers_of_revision_2_start_no_job_with_a_short_lease_for_a_worker(server, shop, name, patient, monkeypatch):
+    monkeypatch.setitem(vars(server.embedded.node.machine.machine.mails), "_txraft_revision", 2)
     shop.mails.put("a", queue=name)
-    with contextlib.closing(iter(shop.mails.work(name, lease=DAY))) as loop:
-        with next(loop):
-            pass
-        shop.mails.put("b", queue=name)
-        with next(loop) as job:
-            wait_until(lambda: job._lease.until(leases.TRUSTED) > 3600, "the lease is renewed")
-
-
-def test_a_worker_that_asks_for_a_longer_lease_never_gets_a_short_one(shop: Shop, name: str, patient) -> None:
-    shop.mails.put("a", queue=name)
-    with contextlib.closing(iter(shop.mails.work(name, lease=2 * DAY))) as loop:
+    with contextlib.closing(iter(shop.mails.work(name))) as loop:
         with next(loop):
             pass
         shop.mails.put("b", queue=name)
         assert counts(shop, name) == (1, 0, 0)
-
-
-@pytest.mark.parametrize("how", ["half an emoji", "refused"])
-def test_a_bad_payload_from_put_fails_its_attempt(shop: Shop, name: str, how: str, patient, records) -> None:
-    shop.put_spoiled(name, "first")
-    with contextlib.closing(iter(shop.picky.work(name, lease=DAY))) as loop:
-        with next(loop):
-            pass
-        for each in (how, "second"):
-            shop.put_spoiled(name, each)
-        with next(loop) as job:
-            pass
-    assert (job.payload.value, [each.state for each in shop.picky.listing(name)]) == ("second", ["failed"])
 
 
 def test_a_wrong_size_of_a_batch_is_named(shop: Shop) -> None:

@@ -16,7 +16,6 @@ import pytest
 
 from tests.support.lone_parts import seconds, spend, state_of
 from txraft import Machine
-from txraft.client import protocol
 from txraft.parts import (
     Claimed,
     Coordinator,
@@ -27,7 +26,6 @@ from txraft.parts import (
     QueueFull,
     QueueInfo,
     Totals,
-    leases,
     on_failed,
 )
 from txraft.typed.calls.methods import encode_call, encode_result, signature_of
@@ -354,8 +352,59 @@ def prefetch(jobs: Jobs, worker: str = "ann") -> Claimed | None:
     return jobs.finish_and_claim(first.id, first.token, worker)[1]
 
 
-def test_the_first_lost_lease_of_a_prefetched_job_is_no_attempt_and_the_next_one_is() -> None:
+def of_revision(revision: int) -> Jobs:
     jobs = Jobs()
+    jobs._txraft_revision = revision
+    return jobs
+
+
+def test_the_lost_lease_of_a_prefetched_job_uses_an_attempt() -> None:
+    jobs = with_jobs("ab", attempts=2)
+    assert prefetch(jobs).payload == "b"
+    spend(jobs, 30)
+    assert jobs.claim("bob").attempt == 2
+
+
+@pytest.mark.parametrize("attempts", [1, 2, 3])
+def test_a_last_attempt_waits_until_a_worker_asks_for_it(attempts: int) -> None:
+    jobs = with_jobs(["last"], attempts=attempts, backoff=timedelta())
+    for _ in range(attempts - 1):
+        run(jobs, "oops")
+    jobs.put("later")
+    for worker, payload in (("of 0.3", "a"), ("of 0.4", "b")):
+        jobs.put(payload, queue="q")
+        done = astuple(jobs.claim(worker, queue="q"))[:2]
+        if worker == "of 0.3":
+            assert jobs.finish_and_claim(*done, worker) == (True, None)
+        else:
+            assert jobs.claim_next(worker, done=(done,), count=64, is_watching=True)[:2] == ([], 0)
+        assert jobs.turn(worker) == 0
+    assert (jobs.claim_next("of 0.4", count=64)[3].attempt, held_by(jobs, "of 0.4")) == (attempts, ["last"])
+    spend(jobs, 30)
+    assert [each.payload for each in jobs.failed()] == ["last"]
+
+
+@pytest.mark.parametrize("batch", [1, 3])
+def test_dying_workers_get_a_job_no_more_often_than_its_attempts_allow(batch: int) -> None:
+    """A batch may cost one more run, but not for a job with one attempt."""
+    rng, jobs, tokens, limits = random.Random(batch), Jobs(), {}, {}
+    for _ in range(1500):
+        worker, attempts = rng.choice("abc"), rng.randint(1, 3)
+        done = tuple(astuple(job)[:2] for job, _ in jobs._txraft_jobs_of(worker, count=3)[1]) or ((0, 0),)
+        if (step := rng.randrange(5)) == 0:
+            limits[jobs.put(None, attempts=attempts)] = attempts + (batch > 1 and attempts > 1)
+        elif step == 1:
+            spend(jobs, 30)
+        else:
+            jobs.claim_next(worker, done=done if step == 2 else (), count=batch, is_watching=True)
+        for job_id, each in jobs._runs.items():
+            tokens.setdefault(job_id, set()).add(each.token)
+    assert max(len(tokens[each]) - limits[each] for each in tokens) == 0
+    assert {each.attempts for each in jobs.failed()} == {1, 2, 3}
+
+
+def test_in_revision_2_the_first_lost_lease_of_a_prefetched_job_is_no_attempt_and_the_next_one_is() -> None:
+    jobs = of_revision(2)
     jobs.put("first")
     jobs.put("poison", attempts=1)
     jobs.put("other", queue="q")
@@ -370,8 +419,8 @@ def test_the_first_lost_lease_of_a_prefetched_job_is_no_attempt_and_the_next_one
     assert [each.payload for each in jobs.failed()] == ["poison"]
 
 
-def test_a_prefetched_job_has_begun_once_it_is_renewed() -> None:
-    jobs = Jobs()
+def test_in_revision_2_a_prefetched_job_has_begun_once_it_is_renewed() -> None:
+    jobs = of_revision(2)
     for payload in "ab":
         jobs.put(payload, attempts=1)
     job = prefetch(jobs)
@@ -383,10 +432,10 @@ def test_a_prefetched_job_has_begun_once_it_is_renewed() -> None:
 def test_a_claim_says_how_many_attempts_its_job_has() -> None:
     jobs = Jobs()
     jobs.put("a", attempts=3)
-    jobs.put("b", attempts=1)
+    jobs.put("b", attempts=2)
     assert jobs.claim_next("w", with_payload=False)[:4] == ([], 1, 3, None)
     assert jobs.claim_next("w")[:4] == ([], 1, 3, Claimed(1, 1, "a", 1))
-    assert jobs.claim_next("w", done=((1, 1),))[:4] == ([], 1, 1, Claimed(2, 2, "b", 1))
+    assert jobs.claim_next("w", done=((1, 1),))[:4] == ([], 1, 2, Claimed(2, 2, "b", 1))
     assert [jobs.claim_next("w", done=((2, 2),))[:4] for _ in range(2)] == [([], 0, 0, None), ([2], 0, 0, None)]
 
 
@@ -430,8 +479,8 @@ def test_a_repeated_claim_takes_no_job_away_and_renews_them_all() -> None:
     assert held_by(jobs, "w") == [*"abc"]
 
 
-def test_a_lost_batch_uses_no_attempt_and_then_only_the_job_that_kills_its_worker_fails() -> None:
-    jobs = with_jobs(["a", "poison", "c"], attempts=1)
+def test_a_lost_batch_uses_no_attempt_and_then_only_the_job_that_kills_its_worker_does() -> None:
+    jobs = with_jobs(["a", "poison", "c"])
     jobs.claim_next("dies", count=64)
     spend(jobs, 30)
     assert [(each.state, each.attempt) for each in jobs.listing()] == [("waiting", 0)] * 3
@@ -443,7 +492,23 @@ def test_a_lost_batch_uses_no_attempt_and_then_only_the_job_that_kills_its_worke
     assert seen == [["a"], ["poison"], ["c"]]
     assert jobs.finish(1, 4) and jobs.finish(3, 6)
     spend(jobs, 30)
-    assert [each.payload for each in jobs.failed()] == ["poison"]
+    assert [(each.payload, each.attempt) for each in jobs.listing()] == [("poison", 1), ("new", 0)]
+
+
+def test_a_job_of_a_batch_has_begun_once_it_is_renewed() -> None:
+    jobs = with_jobs("ab")
+    jobs.claim_next("dies", count=2)
+    jobs.renew(1, 1)
+    spend(jobs, 30)
+    assert [each.attempt for each in jobs.listing()] == [1, 0]
+
+
+def test_a_batch_ends_before_a_last_attempt() -> None:
+    jobs = with_jobs("ab")
+    jobs.put("once", attempts=1)
+    jobs.put("d")
+    jobs.claim_next("w", count=64)
+    assert held_by(jobs, "w") == [*"ab"]
 
 
 def test_a_batch_ends_before_a_job_that_must_run_alone() -> None:
@@ -457,19 +522,19 @@ def test_a_batch_ends_before_a_job_that_must_run_alone() -> None:
 
 
 def test_a_report_finishes_some_jobs_keeps_one_and_gives_the_others_back() -> None:
-    jobs = with_jobs("abcd", attempts=1)
+    jobs = with_jobs("abcd")
     jobs.claim_next("w", count=4)
     assert [jobs._txraft_report("w", ((1, 1),), keep=2) for _ in range(2)] == [[], [1]]
     assert held_by(jobs, "w") == ["b"]
     assert [(each.payload, each.attempt) for each in jobs.listing(state="waiting")] == [("c", 0), ("d", 0)]
 
 
-@pytest.mark.parametrize(("error", "first"), [(None, "waiting"), ("unreadable", "failed")])
-def test_a_worker_that_leaves_gives_its_whole_batch_back(error: str | None, first: str) -> None:
-    jobs = with_jobs("abc", attempts=1)
-    jobs.claim_next("w", count=3)
+@pytest.mark.parametrize(("error", "used"), [(None, 0), ("unreadable", 1)])
+def test_a_worker_that_leaves_gives_its_whole_batch_back(error: str | None, used: int) -> None:
+    jobs = with_jobs("abc")
+    assert jobs.claim_next("w", count=3)[1] == 3
     jobs.leave("w", error=error)
-    assert (held_by(jobs, "w"), [each.state for each in jobs.listing()]) == ([], [first, "waiting", "waiting"])
+    assert (held_by(jobs, "w"), [each.attempt for each in jobs.listing(state="waiting")]) == ([], [used, 0, 0])
 
 
 def test_each_job_of_a_batch_has_its_key_and_its_space_and_ends_on_its_own() -> None:
@@ -495,11 +560,32 @@ def test_the_answers_about_a_batch_stay_small_and_can_be_encoded(payloads: list[
     assert held_by(jobs, "w") == payloads[:count]
 
 
-# -- put starts a job
+# -- idle workers that let `put` start a job, as those of 0.4 do
 
 
-def test_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> None:
-    jobs = Jobs()
+@pytest.mark.parametrize("listed_in", [2, 3])
+def test_put_starts_no_job_so_each_gets_its_whole_lease(listed_in: int) -> None:
+    jobs = of_revision(listed_in)
+    jobs.claim_next("w", is_watching=True)
+    jobs._txraft_revision = 3
+    jobs.put("a")
+    assert jobs._txraft_jobs_of("w") == (0, [], timedelta())
+    jobs.claim_next("w", is_watching=True)
+    spend(jobs, 29)
+    assert (held_by(jobs, "w"), jobs._Jobs__watchers) == (["a"], {})
+
+
+def test_a_lease_of_revision_2_keeps_its_terms_after_the_upgrade() -> None:
+    jobs = of_revision(2)
+    jobs.claim_next("dead", is_watching=True)
+    jobs.put("a", attempts=1)
+    jobs._txraft_revision = 3
+    spend(jobs, 10)
+    assert jobs.claim("ann") == Claimed(1, 2, "a", 1)
+
+
+def test_in_revision_2_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> None:
+    jobs = of_revision(2)
     jobs.claim_next("ann", seconds(1), is_watching=True)
     jobs.claim_next("bob", is_watching=True)
     assert (jobs._txraft_jobs_of("bob"), jobs.wake_at()) == ((None, [], timedelta()), seconds(50))
@@ -512,8 +598,8 @@ def test_put_starts_a_job_for_the_latest_idle_worker_with_a_short_lease() -> Non
     assert held_by(jobs, "bob") == ["a"]
 
 
-def test_a_dead_idle_worker_holds_one_job_for_ten_seconds_and_costs_it_no_attempt() -> None:
-    jobs = Jobs()
+def test_in_revision_2_a_dead_idle_worker_holds_one_job_for_ten_seconds_and_costs_it_no_attempt() -> None:
+    jobs = of_revision(2)
     jobs.claim_next("dead", timedelta(days=1), is_watching=True)
     jobs.put("a", attempts=1)
     spend(jobs, 10)
@@ -521,19 +607,13 @@ def test_a_dead_idle_worker_holds_one_job_for_ten_seconds_and_costs_it_no_attemp
     assert (held_by(jobs, "dead"), jobs.claim("ann")) == ([], Claimed(1, 2, "a", 1))
 
 
-def test_a_live_worker_keeps_a_job_from_put_while_its_client_gives_up_a_silent_leader() -> None:
-    jobs = Jobs()
-    jobs.claim_next("w", is_watching=True)
-    jobs.put("a")
-    spend(jobs, leases.RENEWED * jobs.wake_at().total_seconds() + protocol.CHECK_S + protocol.SILENCE_S)
-    assert jobs.renew(1, 1)
-
-
 @pytest.mark.parametrize("name", ["claim", "finish_and_claim", "job_of"])
-def test_a_subclass_that_decides_who_gets_a_job_is_never_bypassed(name: str) -> None:
+@pytest.mark.parametrize("revision", [2, 3])
+def test_a_subclass_that_decides_who_gets_a_job_is_never_bypassed(name: str, revision: int) -> None:
     """The worker may have an earlier class, as after a deployment."""
     inherited = getattr(Jobs, name)
     jobs = type("Own", (Jobs,), {name: functools.wraps(inherited)(lambda *all: inherited(*all))})()
+    jobs._txraft_revision = revision
     jobs.claim_next("w", is_watching=True)
     for payload in "abc":
         jobs.put(payload)
@@ -554,7 +634,7 @@ def test_a_subclass_that_decides_who_gets_a_job_is_never_bypassed(name: str) -> 
     ],
 )
 def test_put_starts_no_job_out_of_order_or_for_a_worker_that_may_not_watch(before: Callable[[Jobs], object]) -> None:
-    jobs = Jobs()
+    jobs = of_revision(2)
     jobs.claim_next("w", is_watching=True)
     before(jobs)
     assert jobs.cancel(jobs.put("a"))
@@ -563,7 +643,7 @@ def test_put_starts_no_job_out_of_order_or_for_a_worker_that_may_not_watch(befor
 
 def test_watchers_end_with_their_queue_and_with_their_place_in_it(monkeypatch) -> None:
     monkeypatch.setattr("txraft.parts.jobs.state.MAX_IDLE", 2)
-    jobs = Jobs()
+    jobs = of_revision(2)
     for worker in "abc":
         jobs.claim_next(worker, is_watching=True)
     assert [*jobs._Jobs__watchers] == ["b", "c"]
@@ -574,7 +654,7 @@ def test_watchers_end_with_their_queue_and_with_their_place_in_it(monkeypatch) -
 # -- complete
 
 
-@pytest.mark.parametrize("revision", [1, 2])
+@pytest.mark.parametrize("revision", [1, 2, 3])
 def test_a_job_is_completed_once_and_only_by_its_worker(revision: int) -> None:
     jobs = Jobs()
     jobs._txraft_revision = revision
@@ -619,7 +699,7 @@ def test_nothing_that_the_worker_does_then_brings_a_completed_job_back(end: Call
 # -- cancel, drop and listing
 
 
-@pytest.mark.parametrize("revision", [1, 2])
+@pytest.mark.parametrize("revision", [1, 2, 3])
 def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(revision: int) -> None:
     jobs = Jobs(max_jobs=30)
     jobs._txraft_revision = revision
@@ -632,7 +712,7 @@ def test_only_a_waiting_job_is_cancelled_by_its_id_or_its_key(revision: int) -> 
     assert [jobs.cancel(5), jobs.cancel(5), jobs.cancel(key="4", queue="q"), jobs.cancel(key="4")] == [1, 0, 0, 1]
     jobs.check()
     assert jobs.overview() == [QueueInfo("", waiting=27, ready=27, running=1, failed=1, due=timedelta())]
-    assert bool(jobs._Jobs__cancelled) == (revision == 2), "revision 1 has no such attribute in its snapshots"
+    assert bool(jobs._Jobs__cancelled) == (revision > 1), "revision 1 has no such attribute in its snapshots"
     assert [jobs.put("again", key="4"), jobs.put("fits")] == [32, 33]
     assert [run(jobs) for _ in range(3)] == [3, 6, 7]
 
@@ -722,7 +802,7 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     any_id, key, delay = rng.choice([0, *jobs._jobs]), rng.choice([None, *"abcdefgh"]), seconds(rng.randrange(3) ** 5)
     done = tuple((each, run.token) for each, run in jobs._runs.items() if rng.random() < 0.3)
     steps = [
-        *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 2))] * 7,
+        *[lambda: jobs.put(0, queue=queue.replace("rare", ""), key=key, delay=delay, attempts=rng.randint(1, 3))] * 7,
         *[lambda: jobs.claim(worker, seconds(2), queue)] * 3,
         *[lambda: jobs.claim_next(worker, seconds(2), queue, done, rng.choice([1, 3]), rng.random() < 0.8)] * 3,
         lambda: jobs._txraft_report(worker, done, rng.choice([None, job_id])),
@@ -740,7 +820,7 @@ def random_step(jobs: Jobs, rng: random.Random) -> None:
     jobs.check()
 
 
-@pytest.mark.parametrize(("seed", "revision"), [(1, 2), (2, 2), (3, 1)])
+@pytest.mark.parametrize(("seed", "revision"), [(1, 2), (2, 3), (3, 1)])
 def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, monkeypatch) -> None:
     def exact_state() -> str:
         state = {name: getattr(jobs, name) for name in attributes_of(Jobs)}
@@ -761,7 +841,7 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, 
             used |= {each for each in marks if vars(jobs)[f"_Jobs__{each}"]}
         undo.rollback(savepoint)
         assert exact_state() == before
-    assert used == ({*marks} if revision == 2 else set())
+    assert used == {1: set(), 2: {*marks}, 3: {*marks} - {"watchers"}}[revision]
 
 
 def test_a_rollback_in_a_long_queue_is_quick_and_keeps_each_order_that_counts() -> None:

@@ -155,7 +155,7 @@ def test_batches_lose_no_job_while_workers_and_servers_are_killed(site: Site, tm
     wait_until(partial(has_reached, len(payloads)), "all jobs have ended")
     assert [each.payload for each in mails.listing()] == ["poison"]
     assert {*begun(tmp_path)} == {*payloads}
-    assert begun(tmp_path).count("poison") in (1, 2)
+    assert begun(tmp_path).count("poison") <= 1
 
 
 @pytest.mark.soak
@@ -167,7 +167,7 @@ def test_a_killed_idle_worker_neither_keeps_a_job_nor_uses_its_attempt(site: Sit
     worker.kill()
     worker.wait()
     mails.put("second", attempts=1)
-    assert [each.state for each in mails.listing()] == ["running"]
+    assert [each.state for each in mails.listing()] == ["waiting"]
     site.run(BATCH_WORKER)
     wait_until(lambda: mails.totals().finished == 2, "another worker has done the job")
 
@@ -183,7 +183,7 @@ for job in shop.mails.work():
 
 
 @pytest.mark.soak
-def test_a_job_from_put_runs_once_although_the_leader_falls_silent(site: Site, tmp_path: pathlib.Path) -> None:
+def test_a_job_runs_once_although_the_leader_falls_silent(site: Site, tmp_path: pathlib.Path) -> None:
     def leads(server) -> bool:
         return re.findall(r"(\w+) in term \d+, leader", (server.directory / "output").read_text())[-1:] == ["leader"]
 

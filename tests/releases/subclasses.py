@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from txraft import Machine, command, query
 from txraft.parts import Claimed, Coordinator, Holder, Jobs, Locks, Schedule, ScheduleInfo, Slot
-from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 LEASE = timedelta(seconds=1)

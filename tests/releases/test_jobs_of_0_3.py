@@ -131,8 +131,8 @@ def test_workers_of_each_release_serve_a_cluster_before_and_after_its_upgrade(re
             cluster.jobs.cancel(1)
         terminate(server)
         stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], tmp_path))
-        wait_until(lambda: "revision 2 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
-        wait_until(lambda: answers("c"), "the new worker uses revision 2")
+        wait_until(lambda: "revision 3 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
+        wait_until(lambda: answers("c"), "the new worker uses that revision")
         assert answers("bad", "x" * 100_000, "last") is True
         assert old_worker.wait(DEADLINE_S) == 0
     assert "['OSError: as asked', 'OSError: as asked'] True 2" in (tmp_path / "output").read_text()

@@ -68,13 +68,10 @@ class Audited(Machine):
 
     def put(self, number: int) -> None:
         delay, key = number % 2 * LEASE, "key" if number % 3 == 0 else None
-        idle = [worker for worker in "012" if self.jobs.job_of(worker) is None]
-        self.unfinished.add(self.jobs.put(number, delay=delay, key=key, attempts=2, backoff=LEASE))
-        for worker in idle:
-            self._note_jobs_of(worker)
+        self.unfinished.add(self.jobs.put(number, delay=delay, key=key, attempts=2 + number // 6, backoff=LEASE))
 
     def claim(self, number: int) -> None:
-        # With a finish, even one that is refused, the job is prefetched. So are a batch, and what `put` starts.
+        # With a finish, even one that is refused, the job is prefetched. So is a batch.
         worker, done = str(number % 3), ((0, 0),) if number < 4 else ()
         self.jobs.claim_next(worker, LEASE, "", done, count=1 + number // 6 * 2, is_watching=number % 2 == 0)
         self._note_jobs_of(worker)

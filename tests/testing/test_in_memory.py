@@ -172,6 +172,18 @@ def test_a_loop_ends_when_no_job_is_due_and_a_failed_attempt_waits_for_its_backo
     assert (work(), cluster.queued(Shop.mails)) == ([("tea", 2)], [])
 
 
+def test_a_loop_goes_on_to_a_last_attempt_after_a_batch_that_ends_with_a_failure(shop, monkeypatch):
+    monkeypatch.setattr("txraft.parts.jobs.working.PREFETCHED_S", 1000)
+    for item in ("first", "done", "fails", "once"):
+        shop.mails.put(Order([item]), attempts=1 if item == "once" else 2)
+    seen = []
+    for job in shop.mails.work(lease=DAY, batch=64):
+        with job:
+            seen += job.payload.items
+            assert seen[-1] != "fails"
+    assert seen == ["first", "done", "fails", "once"]
+
+
 def test_a_client_keeps_its_lock_and_its_job_while_time_passes_and_a_dead_one_loses_them(cluster, shop):
     shop.order(Order(["tea"]))
     shop.locks.acquire("other", "dead", 10 * SECOND)

@@ -65,12 +65,10 @@ class Lease:
     :ivar is_refused: whether the servers have said that it has ended.
     :ivar is_lost: whether the holder of a lock has given it up. No late answer brings it back.
     :ivar problem: why the last attempt to renew it got no answer.
-    :param first: the duration until the first renewal has succeeded, if that is shorter.
     """
 
-    def __init__(self, duration: timedelta, asked: float, first: timedelta | None = None) -> None:
-        self._renewed_s = duration.total_seconds()
-        self.seconds = self._renewed_s if first is None else first.total_seconds()
+    def __init__(self, duration: timedelta, asked: float) -> None:
+        self.seconds = duration.total_seconds()
         self.asked = asked
         self.is_refused = self.is_lost = False
         self.problem: Exception | None = None
@@ -89,7 +87,6 @@ class Lease:
     def extend(self, asked: float) -> None:
         """Note that a renewal has succeeded, which was sent at this time."""
         self.asked = max(self.asked, asked)
-        self.seconds = self._renewed_s
 
     def stop(self) -> None:
         """Renew it no more. Any thread may call this, and so may a signal handler."""

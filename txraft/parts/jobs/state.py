@@ -13,9 +13,13 @@ the most recent first, and `turn` tells each how many are ahead. The list needs 
 next one a little, and sinks as the others come back. A queue without jobs holds a roll call from time to time: `turn`
 answers as if one job were due. If no worker claims then, the queue ends.
 
-A job is prefetched if the worker's loop may never come for it, and doesn't say when it does. So the first lease that
-ends like this isn't held against the job. There are three ways to get one: with a finish, in a batch, and from a `put`
-that starts it for an idle worker. Each job has its own lease and token, also in a batch.
+A job is prefetched if the worker's loop gets it before it asks: with a finish, or in a batch. The servers can't know
+whether such a job has begun. So a last attempt is never prefetched, and a lease that expires uses an attempt. The one
+exception is a job's first lost lease in a batch, where another job may have killed the worker. Each job has its own
+lease and token, also in a batch.
+
+Revision 2 made that exception for each prefetched job, also in its last attempt. Its `put` also started jobs for idle
+workers, with a short lease. That code stays, for its entries and for a cluster that still has a server of 0.4.
 
 The `records` can't change. So what revision 2 adds is in attributes of its own. They stay empty while revision 1 is
 active. See `txraft.typed.model.revisions`, also for the names with two underscores. A subclass may override a public
@@ -86,11 +90,7 @@ MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
 """How many bytes of payloads `_txraft_jobs_of` returns at most."""
 FIRST_LEASE = timedelta(seconds=10)
-"""
-The lease of a job that `put` starts. So long can a dead idle worker hold it.
-
-A live worker renews it after a third, and its client may then need 6 s to give up a leader that has fallen silent.
-"""
+"""In revision 2, the lease of a job that `put` starts."""
 
 CANCELLED_SHARE = 8
 """A heap is rebuilt when more than one in so many of its jobs are cancelled."""
@@ -109,7 +109,7 @@ class Jobs(Machine, Generic[T]):
     :param max_failed: how many failed jobs each queue keeps, 10,000 by default. It drops the oldest.
     """
 
-    _txraft_revision = 2
+    _txraft_revision = 3
     _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
 
     max_jobs: int | None = None
@@ -127,14 +127,14 @@ class Jobs(Machine, Generic[T]):
     _failed: int
 
     # Since revision 2.
-    __prefetched: set[int]  # Running jobs that may not have begun.
-    __singles: set[int]  # Jobs whose lease has once ended while they were prefetched. Only `claim` starts them.
+    __prefetched: set[int]  # Running jobs whose lease may expire without using an attempt.
+    __singles: set[int]  # Jobs that have lost such a lease. They join no further batch.
     __cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
     __quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
     __has_roll_calls: bool  # False while there may be queues of revision 1 that lack their timer.
     __skipped_ids: int
     __batches: dict[str, list[int]]  # By worker: its jobs after the first one.
-    # The idle workers for which `put` may start a job: the queue, until when, and the first lease.
+    # The idle workers for which the `put` of revision 2 may start a job: the queue, until when, and the first lease.
     __watchers: dict[str, tuple[str, timedelta, timedelta]]
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
@@ -180,7 +180,7 @@ class Jobs(Machine, Generic[T]):
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
-        if self.__watchers and not delay:
+        if self.__watchers and not delay and self._txraft_revision == 2:
             self.__start_for_watcher(self._last_id, queue)
         return self._last_id
 
@@ -261,8 +261,7 @@ class Jobs(Machine, Generic[T]):
 
         The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
 
-        :param lease: how long a job stays with this worker after it has died. Up to the default, a job that an idle
-            worker gets from `put` begins with at most 10 s.
+        :param lease: how long a job stays with this worker after it has died.
         :param batch: while jobs are short, claim and finish up to so many in one entry. That is much quicker, but a
             worker that dies may have done so many without reporting them, and they run again.
         """
@@ -346,17 +345,17 @@ class Jobs(Machine, Generic[T]):
         """
         Finish a job and claim the next one in a single entry. Return the results of `finish` and `claim`.
 
-        The new job is prefetched. If its lease expires before its first renewal, the attempt doesn't count. From then
-        on, only `claim` starts that job, and this command returns None while it comes first.
+        The new job is prefetched: the worker may die before it begins. So only `claim` starts a job's last attempt, and
+        this command returns None while such a job comes first.
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
         if self._txraft_revision < 2 or (worker in self._workers and self.__job_id_of(worker) is not None):
             return is_finished, self.claim(worker, lease, queue)
-        if self.__singles and self.__first_due(queue) in self.__singles:
+        if (first := self.__first_due(queue)) is not None and not self.__may_prefetch(first):
             self.__list_as_idle(worker, queue)
             return is_finished, None
-        if (claimed := self.claim(worker, lease, queue)) is not None:
+        if (claimed := self.claim(worker, lease, queue)) is not None and self._txraft_revision == 2:
             self.__add(self.__prefetched, claimed.id)
         return is_finished, claimed
 
@@ -378,7 +377,7 @@ class Jobs(Machine, Generic[T]):
         all, that job, and `elapsed`. The job is None if there are several, which are prefetched.
 
         :param done: the id and the token of each job to finish.
-        :param is_watching: if no job is due, `put` may start one for the worker, with a short lease.
+        :param is_watching: only counts in revision 2, where `put` may then start a job for the idle worker.
         :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
         """
         require_number("count", count, 1, MAX_BATCH)
@@ -395,7 +394,7 @@ class Jobs(Machine, Generic[T]):
         else:
             claimed = self.claim(worker, lease, queue)
         if claimed is None:
-            if is_watching:
+            if is_watching and self._txraft_revision == 2:
                 self.__list_as_watcher(worker, lease, queue)
             return refused, 0, 0, None, self.elapsed
         held = self.__fill_batch(worker, lease, queue, count) if count > 1 or worker in self.__batches else 1
@@ -479,7 +478,7 @@ class Jobs(Machine, Generic[T]):
         first, and this one should claim only if they don't.
         """
         if worker in self._workers:
-            # `put` has started a job for it, or the answer to its claim was lost.
+            # The answer to its claim was lost, or the `put` of revision 2 has started a job for it.
             return 0
         found = self._queues.get(queue)
         is_roll_call = queue in self.__quiet and self.elapsed >= self.__quiet[queue] + QUIET
@@ -685,6 +684,17 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues.get(name)
         return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
 
+    def __may_prefetch(self, job_id: int) -> bool:
+        """Return whether a job that waits or runs may be with a worker whose loop hasn't asked for it."""
+        if self._txraft_revision == 2:
+            return job_id not in self.__singles
+        job = self._jobs[job_id]
+        attempt = job.attempt if job_id in self._runs else job.attempt + 1
+        return attempt < job.attempts
+
+    def __may_join_batch(self, job_id: int) -> bool:
+        return job_id not in self.__singles and self.__may_prefetch(job_id)
+
     def __count_waiting(self, name: str) -> int:
         return len(self._queues[name].waiting) - self.__cancelled.get(name, 0)
 
@@ -792,7 +802,7 @@ class Jobs(Machine, Generic[T]):
         return job_id
 
     def __start_for_watcher(self, job_id: int, name: str) -> None:
-        """Start a new job if it comes first, and if the first idle worker waits for that."""
+        """In revision 2, start a new job if it comes first, and if the first idle worker waits for that."""
         queue = self._queues[name]
         if not queue.idle or queue.waiting[0][1] != job_id or (worker := queue.idle[0]) not in self.__watchers:
             return
@@ -806,12 +816,12 @@ class Jobs(Machine, Generic[T]):
         held = self.__job_ids_of(worker)
         for job_id in held[1:]:
             self._extend(job_id, lease)
-        if not held or held[0] in self.__singles:
+        if not held or not self.__may_join_batch(held[0]):
             return len(held)
         added: list[int] = []
         end = self.elapsed + lease
         for _ in range(count - len(held)):
-            if (first := self.__first_due(name)) is None or first in self.__singles:
+            if (first := self.__first_due(name)) is None or not self.__may_join_batch(first):
                 break
             added.append(self.__begin_attempt(name, worker, end))
         if added:

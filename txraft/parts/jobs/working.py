@@ -18,10 +18,10 @@ from typing import Any, Generic, Literal, Self, TypeVar
 from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
-from txraft.parts.arguments import LEASE, MAX_ERROR, ZERO
+from txraft.parts.arguments import MAX_ERROR, ZERO
 from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of
 from txraft.parts.jobs.records import Claimed
-from txraft.parts.jobs.state import FIRST_LEASE, Jobs
+from txraft.parts.jobs.state import Jobs
 from txraft.parts.jobs.stopping import Cause, Orders
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
@@ -38,15 +38,13 @@ MAX_TURNS = 10
 PREFETCHED_S = 0.5
 """How long a prefetched job may wait for the loop, and a finished one for its report. Then others should get them."""
 SHORT = 0.2
-"""A batch should take this share of that time. Only a loop whose jobs are as short lets `put` start the next one."""
+"""A batch should take this share of that time."""
 GROWTH = 4
 """A loop asks for at most so many times the jobs that it has done since its last claim."""
-CLOCK_RATE = 0.99
-"""While the cluster's clock counts a second, a worker's counts at least so much."""
 CLOSED_S = 0.25
 """How often a blocking loop that waits for a job looks whether its client was closed."""
 OLD_VERSION_S = 1.0
-"""How long a worker uses the commands of revision 1 before it tries those of revision 2 again."""
+"""How long a worker uses the commands of revision 1 before it tries the later ones again."""
 MAX_TIMEOUTS = 3
 """If the cluster answers so many claims, but the payload never arrives in time, the attempt fails."""
 OTHER_CLASS_S = 1.0
@@ -175,10 +173,6 @@ class _Loop(Generic[T]):
 
     The finish of a `Batch` also prefetches the next one. The client's `Keeper` renews the lease of the current job.
 
-    While its jobs are short, an idle loop lets `put` start the next one, with a short first lease. Its watch delivers
-    that job. A loop with long jobs would gain little, and could lose the job if that blocks the keeper's thread. So
-    could one that has asked for more than the usual lease.
-
     :ivar remote: for the program's thread or event loop.
     """
 
@@ -194,13 +188,12 @@ class _Loop(Generic[T]):
         self._job: Job[T] | None = None
         self._batch = Batch(self._jobs, self._queue, self._duration, self._keeper)
         self._patience_s = min(PREFETCHED_S, RENEWED * self._duration.total_seconds())
-        # The last claim: when it was sent, the cluster's time in its answer, and how many jobs the loop then had.
-        self._asked, self._elapsed, self._held = 0.0, ZERO, 0
+        # The last claim: when it was sent, and how many jobs the loop then had.
+        self._asked, self._held = 0.0, 0
         # When the program got the first of the latest jobs, how many it has ended, and their mean duration.
         self._began, self._ended, self._pace_s = 0.0, 0, math.inf
         self._is_new_batch = True
         self._may_have_job = False  # Whether the servers may have a job of this loop.
-        self._is_watching = False  # Whether the last claim has allowed `put` to start a job.
         self._is_idle = False  # Whether the servers list this worker as idle.
         self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
         # Up to this time, revision 1 of `Jobs` counts as active.
@@ -274,12 +267,15 @@ class _Loop(Generic[T]):
         may_wait = not self.remote._ends_idle_workers
         while not self._worker._is_stopped:
             try:
-                jobs = await self._wait_for_turn() if self._is_idle and may_wait else []
-                jobs = jobs or await self._claim()
+                if self._is_idle and may_wait:
+                    await self._wait_for_turn()
+                # A claim that reports jobs gets no last attempt, so it doesn't prove that no job is due.
+                is_report = bool(self._batch.done())
+                jobs = await self._claim()
                 if jobs and await self._is_fresh(jobs[0]):
                     self._hold(jobs[1:], jobs[0])
                     return jobs[0]
-                if (self._is_idle or self._has_other_class) and not may_wait:
+                if not may_wait and (self._has_other_class or (self._is_idle and not is_report)):
                     break
                 if self._has_other_class:
                     await self.remote.sleep(OTHER_CLASS_S)
@@ -288,52 +284,26 @@ class _Loop(Generic[T]):
                 await self._outage.endure(self.remote, error)
         return None
 
-    async def _wait_for_turn(self) -> list[Job[T]]:
-        """
-        Wait until a job is due, and the idle workers ahead of this one have had their chance.
+    async def _wait_for_turn(self) -> None:
+        """Wait until a job is due, and the idle workers ahead of this one have had their chance."""
+        turn, name, queue = self._jobs.turn, self._batch.name, self._queue
+        while ahead := await self.remote.wait(lambda ahead: ahead is not None, turn, name, queue):
+            patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS))
+            try:
+                if await patient.wait(lambda ahead: not ahead, turn, name, queue) == 0:
+                    return
+            except TimeoutError:
+                return
 
-        Return the job that `put` has started for this loop. An empty list means that the loop should claim.
-        """
-        while True:
-            ahead, jobs = await self._watch(self.remote, lambda ahead: ahead is not None)
-            if ahead:
-                try:
-                    patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS))
-                    ahead, jobs = await self._watch(patient, lambda ahead: not ahead)
-                except TimeoutError:
-                    return []
-            if ahead == 0:
-                break
-        if not (jobs and self._is_idle and jobs[0]._lease.until(FRESH) > 0):
-            return []
-        self._is_idle, self._is_new_batch, self._held = False, True, 1
-        return jobs
-
-    async def _watch(self, remote: Remote, is_wanted: Callable[[int | None], bool]) -> tuple[int | None, list[Job[T]]]:
-        """Wait for a result of `Jobs.turn`. Return it, and the job that `put` has started."""
-        arguments = self._batch.name, self._queue
-        if not self._is_watching:
-            return await remote.wait(is_wanted, self._jobs.turn, *arguments), []
-        waiting = remote.wait(lambda answer: is_wanted(answer[0]), self._jobs._txraft_jobs_of, *arguments, 1)
-        return await self._deliver(waiting, 1, min(self._duration, FIRST_LEASE))
-
-    async def _deliver(
-        self,
-        asking: Awaitable[tuple[int | None, list[tuple[Claimed[T], int]], timedelta]],
-        count: int,
-        lease: timedelta,
-    ) -> tuple[int | None, list[Job[T]]]:
-        """Return the turn and the jobs from an answer of `_txraft_jobs_of`. There are none if a payload spoils it."""
+    async def _read_batch(self, count: int) -> list[Job[T]]:
+        """Return the jobs of the last claim, which has renewed all their leases. A bad payload spoils them all."""
         try:
-            ahead, found, end = await asking
+            _, found, _ = await self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
         except Exception as error:
             if not await self._is_of_payloads(error, count):
                 raise
-            return 0, []
-        # The answer may be old. But the cluster's clock showed `_elapsed` no earlier than the claim was sent.
-        lasts_until = self._asked + CLOCK_RATE * (end - self._elapsed).total_seconds()
-        began = min(clock(), lasts_until - lease.total_seconds())
-        return ahead, [Job(self, each, Lease(self._duration, began, lease), attempts) for each, attempts in found]
+            return []
+        return [Job(self, each, Lease(self._duration, self._asked), attempts) for each, attempts in found]
 
     async def _is_of_payloads(self, error: Exception, count: int) -> bool:
         """Return whether the query fails again. An error that comes once is the program's, as from a signal."""
@@ -359,12 +329,10 @@ class _Loop(Generic[T]):
         """Report the jobs that are done, and return new ones."""
         fitting = SHORT * self._patience_s / max(self._pace_s, 1e-9)
         count = max(1, int(min(self._worker._batch_size, GROWTH * self._ended, fitting)))
-        self._is_watching = fitting >= 1 and self._duration <= LEASE and not self.remote._ends_idle_workers
         jobs = await self._claim_up_to(count)
         if self._held and not jobs:
-            asking = self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
             # A claim of one job finds out what is wrong with its payload.
-            jobs = (await self._deliver(asking, count, self._duration))[1] or await self._claim_up_to(1)
+            jobs = await self._read_batch(count) or await self._claim_up_to(1)
         return jobs
 
     async def _claim_up_to(self, count: int) -> list[Job[T]]:
@@ -373,7 +341,7 @@ class _Loop(Generic[T]):
         self._may_have_job, self._is_idle, self._is_new_batch = True, False, True
         self._goodbyes.clear()
         try:
-            refused, self._held, attempts, claimed, self._elapsed = await self._send_claim(self._batch.done(), count)
+            refused, self._held, attempts, claimed, _ = await self._send_claim(self._batch.done(), count)
         except _Undeliverable as undeliverable:
             self._batch.confirm()
             await self._leave_unread(*undeliverable.args)
@@ -381,7 +349,7 @@ class _Loop(Generic[T]):
         self._batch.confirm(refused)
         self._outage.end()
         self._has_other_class, self._timeouts = False, 0
-        self._may_have_job, self._is_idle = bool(self._held) or self._is_watching, not self._held
+        self._may_have_job, self._is_idle = bool(self._held), not self._held
         return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
     async def _send_claim(self, done: Done, count: int) -> _Answer[T]:
@@ -402,10 +370,10 @@ class _Loop(Generic[T]):
         jobs, arguments = self._jobs, (self._batch.name, self._duration, self._queue)
         if clock() >= self._old_until:
             try:
-                return await self.remote.call(jobs.claim_next, *arguments, done, count, self._is_watching, with_payload)
+                # Never `is_watching`: servers of revision 2 would then start jobs for this loop, with a short lease.
+                return await self.remote.call(jobs.claim_next, *arguments, done, count, False, with_payload)
             except UpgradePending:
                 self._old_until = clock() + OLD_VERSION_S
-        self._is_watching = False
         if not with_payload:
             # Revision 1 has no rollback, so the first claim has counted.
             return [], 0, 0, None, ZERO
@@ -612,7 +580,7 @@ class _Loop(Generic[T]):
         is_getting_a_job = self._interrupt is not None and not self._is_idle
         if is_getting_a_job or (self._job is not None and self._job._state != "over"):
             return [*filter(None, [self._batch.give_back()])]
-        if not (self._batch.is_pending or (self._is_idle and self._is_watching)):
+        if not self._batch.is_pending:
             return []
         self._is_idle = self._may_have_job = False
         return self._batch.goodbyes()

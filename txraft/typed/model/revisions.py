@@ -2,8 +2,9 @@
 How txraft changes its own parts without touching the classes that users derive from them.
 
 `version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. That becomes active like a
-version, and has the active value in a part's methods. All parts share one count: a part that changes takes the next
-number. So the highest revision in a machine stands for all of them.
+version, and has the active value in a part's methods. All parts share one count, with one number for each release:
+2 for 0.4, and 3 for 0.5. A part that changes takes its release's number, even if it skips some. So each change raises
+the highest revision in a machine, which stands for all of them when the leader compares the members.
 
 A subclass may already have a name that a later revision adds. Such names begin with two underscores if they are
 private. The public ones are in `_txraft_added`, and give way.
