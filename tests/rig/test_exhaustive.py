@@ -41,10 +41,6 @@ ROOT = pathlib.Path(__file__).parents[2]
 EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6)
 
 
-# This computes a few million steps of the core.
-pytestmark = pytest.mark.long
-
-
 def walk(space: Space, seed: int, length: int) -> Iterator[tuple[State, Any]]:
     """Yield states, each with a random step from it. Servers aren't renamed."""
     rng = random.Random(seed)
@@ -61,6 +57,7 @@ def walk(space: Space, seed: int, length: int) -> Iterator[tuple[State, Any]]:
 
 
 class ValueTests(SynchronousTestCase):
+    @pytest.mark.long
     def test_servers_that_were_never_copied_are_in_the_state_that_the_search_has_for_them(self) -> None:
         """Repeat each random walk with objects that live for the whole walk, and compare the results."""
         kinds = set()
@@ -141,6 +138,7 @@ def fields_below(value: object) -> Iterator[tuple[object, str]]:
                     todo.append(getattr(item, name))
 
 
+@pytest.mark.long
 class SymmetryTests(SynchronousTestCase):
     def test_other_names_make_no_other_state(self) -> None:
         for seed in range(4):
@@ -204,6 +202,7 @@ class RuleTests(SynchronousTestCase):
         self.assertIn("Leader Completeness", str(error))
 
 
+@pytest.mark.long
 class SearchTests(SynchronousTestCase):
     def search(self, **bounds: Any) -> Result:
         result = Search(Bounds(**bounds)).run()
@@ -260,6 +259,7 @@ class SearchTests(SynchronousTestCase):
         self.assertIn("No rule is broken.", output.getvalue())
 
 
+@pytest.mark.long
 class MutantTests(SynchronousTestCase):
     """The search must find each of these bugs. All of them have caused data loss in real systems."""
 

@@ -10,13 +10,12 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Mapping, Sequence
+from enum import EnumType
 from functools import cache
 from types import NoneType
 from typing import Any
 
-from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
-from txraft.core.progress import ReplicationState
 from txraft.core.raft import RaftSettings
 
 Value = Any
@@ -37,9 +36,7 @@ class Root:
     """Stands for a reference to the whole frozen object."""
 
 
-_ATOMS = frozenset(
-    (NoneType, bool, int, str, bytes, type, EntryKind, ReplicationState, Membership, RaftSettings, LongestTimeouts)
-)
+_ATOMS = frozenset((NoneType, bool, int, str, bytes, type, Membership, RaftSettings, LongestTimeouts))
 _SEQUENCES = frozenset((tuple, list, deque))
 
 
@@ -56,7 +53,7 @@ def freeze(root: object) -> Value:
 
 def _freeze(value: Any, root: object) -> Value:
     kind = type(value)
-    if kind in _ATOMS:
+    if kind in _ATOMS or type(kind) is EnumType:
         return value
     if kind in _SEQUENCES:
         return (kind, *[_freeze(item, root) for item in value])
