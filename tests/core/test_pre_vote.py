@@ -124,13 +124,13 @@ class TestCheckQuorum:
         assert leader.role.name == "leader"
 
     def test_a_leader_with_a_stalled_disk_steps_down(self):
-        """D14."""
+        """D14: server 2 has stored each entry, so the leader has its quorum."""
         leader = make_leader()
         propose(leader, [b"x"])
         assert leader.ready().persist is not None
         for _ in range(SETTINGS.stalled_disk_ticks):
             assert leader.role.name == "leader"
-            leader.step("2", AppendEntriesResponse(leader.term, 0, 0))
+            leader.step("2", AppendEntriesResponse(leader.term, 0, leader.log.last_index))
             tick(leader)
         assert leader.role.name == "follower"
 
