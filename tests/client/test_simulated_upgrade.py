@@ -134,7 +134,8 @@ def test_a_new_server_with_an_earlier_class_gets_no_vote(is_early: bool) -> None
     assert cluster.run_until(lambda: outcomes, 30)
     assert str(outcomes[0]) == (
         "s4 could not catch up: it has version 1 of the state machine, but the cluster uses version 2. Install version "
-        "2 there"
+        "2 there; to undo that release, deploy the old behaviour with the declarations of version 2: see "
+        "docs/deploy.md#roll-back"
     )
     assert leader.raft is not None
     assert leader.raft.membership.members == ("s1", "s2", "s3")

@@ -3,6 +3,7 @@
 import itertools
 import random
 
+import msgspec
 import pytest
 from twisted.internet.task import deferLater
 
@@ -190,6 +191,20 @@ def test_a_member_may_go_back_to_the_old_file_in_the_middle():
     assert world.call(OLD.deposit, "ann", 2000) == 7020
     world.deploy_all(OLD)
     assert world.call(OLD.total) == 7020
+
+
+def test_a_late_note_about_an_abandoned_attempt_counts_for_no_other_one():
+    world = World()
+    world.deploy_all(NEW)
+    world.slow_down(2)
+    world.wait(lambda: all(replica.switching.pending_index for replica in world.replicas()))
+    leader = world.cluster.elect()
+    switching, sender = world.replicas()[0].switching, next(name for name in world.ids if name != world.leader_id())
+    late = migrations.Note(switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'")
+    leader.migrations.receive(sender, migrations.NOTE + msgspec.msgpack.encode(late))
+    leader.migrations.tick(leader.raft)
+    world.wait(lambda: world.versions() == {2} or switching.problem, 10)
+    assert not switching.problem
 
 
 def needs_bob(self, old: OLD):

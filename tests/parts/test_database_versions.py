@@ -57,7 +57,7 @@ def digest(replica):
 @pytest.mark.parametrize(
     ("schema", "why"),
     [
-        (SCHEMA + "CREATE INDEX i ON stays (guest)", r"`create index i on stays \(guest\)` is new"),
+        (SCHEMA + "CREATE UNIQUE INDEX i ON stays (guest)", r"`create unique index i on stays \(guest\)` is new"),
         (SCHEMA.replace("TEXT", "BLOB"), "name text.* is now .*name blob"),
         (SCHEMA.partition(";")[0], "create table stays.* is missing"),
     ],

@@ -241,5 +241,9 @@ def _why_too_old(found: dict[str, int], needed: dict[str, int]) -> str:
                 return "it has an earlier release of txraft's parts than the cluster uses. Upgrade txraft there"
             what = f"the part {name}" if name else "the state machine"
             has = f"has version {found[name]} of" if name in found else "lacks"
-            return f"it {has} {what}, but the cluster uses version {version}. Install version {version} there"
+            return (
+                f"it {has} {what}, but the cluster uses version {version}. Install version {version} there; to undo "
+                f"that release, deploy the old behaviour with the declarations of version {version}: see "
+                "docs/deploy.md#roll-back"
+            )
     return ""

@@ -542,6 +542,7 @@ class TypedStateMachine:
         """Put the versions of the machine and its parts in force."""
         entries, before = {"": entry, **entry.parts}, self.versions()
         revision = self.parts_in_force.get(REVISION)
+        tables = None if self.transactions is None else self._constant(self.transactions, SQL)
         if entry.applies_to(self._schemas):
             kind = self._lineage.running({path: each.schema for path, each in entries.items()})
             if kind != self.running_class:
@@ -555,8 +556,8 @@ class TypedStateMachine:
                 vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
             parts = {path: each.schema for path, each in entry.parts.items()}
             self._follow(follow(self.in_force, entry.schema, entry.level, parts))
-            if self.transactions is not None and self.transactions.path not in before:
-                self.transactions.store.create(self._constant(self.transactions, SQL))
+            if self.transactions is not None:
+                self._follow_tables(self.transactions, tables)
             self.floor.raise_counters(self.parts.values())
             for path, version in self.versions().items():
                 if version != before.get(path):
@@ -565,6 +566,14 @@ class TypedStateMachine:
             if before and revision != (now := self.parts_in_force.get(REVISION)):
                 self._log.info("revision {revision} of txraft's parts is in force", revision=now)
         return b""
+
+    def _follow_tables(self, transactions: Transactions, before: str | None) -> None:
+        """Make the tables of the active version, which may not be this server's. `before` is the last schema."""
+        now = self._constant(transactions, SQL)
+        if before is None:
+            transactions.store.create(now)
+        else:
+            transactions.store.extend(before, now)
 
     def follow_from(self, in_force: InForce, position: tuple[int, int, int]) -> None:
         """Let a new replica begin with these versions, after the entry at this position."""

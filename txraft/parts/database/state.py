@@ -29,7 +29,8 @@ class Database(Machine):
     Each command of such a machine is a transaction: if it raises an exception, nothing has changed. For that, the
     machine's other attributes must be immutable, or txraft's parts. Clients can't send SQL.
 
-    :param schema: CREATE statements for the tables, indexes, views and triggers. A change needs a `@migration`.
+    :param schema: CREATE statements for the tables, indexes, views and triggers. An addition needs a new `version` of
+        the machine, and most other changes a `@migration`.
     :param max_bytes: a command fails if it makes the database larger than this. A change needs a new `version` of the
         machine.
     """

@@ -18,7 +18,7 @@ import apsw
 from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
-from txraft.parts.database import schema
+from txraft.parts.database import extending, schema
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
@@ -117,6 +117,16 @@ class Store:
                 schema.create(connection, text)
         # Each server reads the schema from the file, as after a restart. The order of indexes may decide a plan.
         self.install(pages)
+
+    def obstacles(self, old: str, new: str) -> tuple[str, ...]:
+        return extending.plan(old, new).obstacles
+
+    def extend(self, old: str, new: str) -> None:
+        if (plan := extending.plan(old, new)).statements:
+            pages = self.detach()
+            with self._guarded(), contextlib.closing(Connection(pages)) as connection:
+                extending.extend(connection, plan)
+            self.install(pages)
 
     def install(self, pages: Pages) -> None:
         self._disconnect()

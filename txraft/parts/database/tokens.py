@@ -36,6 +36,23 @@ def semicolons(sql: str) -> Iterator[int]:
     return (each.end() for each in _TOKEN.finditer(sql) if each[0] == ";")
 
 
+def listed(sql: str) -> tuple[str, list[str], str]:
+    """Divide a text at its first parentheses: what comes before them, the items in them, and what comes after them."""
+    head, items, depth = "", list[list[re.Match[str]]]([[]]), 0
+    for each in _TOKEN.finditer(sql):
+        depth -= each[0] == ")"
+        if not depth and each[0] == ")":
+            return head, [sql[item[0].start() : item[-1].end()] for item in items], sql[each.end() :]
+        if depth == 1 and each[0] == ",":
+            items.append([])
+        elif depth and not each["comment"]:
+            items[-1].append(each)
+        elif not depth:
+            head = sql[: each.start()]
+        depth += each[0] == "("
+    return sql, [], ""
+
+
 def canonical(sql: str) -> str:
     """Return a text that stays the same if only spaces, comments, case or the quotes of names change. It is stored."""
     text = ""

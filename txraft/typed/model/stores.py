@@ -81,6 +81,12 @@ class Store(Nested, Protocol):
     def create(self, text: str) -> None:
         """Begin with the empty tables of a schema."""
 
+    def obstacles(self, old: str, new: str) -> Sequence[str]:
+        """Return a text for each difference between two schemas that needs a migration."""
+
+    def extend(self, old: str, new: str) -> None:
+        """Make the tables of one schema those of another, whatever the limit is. There must be no `obstacles`."""
+
     def limit(self, max_bytes: int) -> None:
         """Use the limit of the active version."""
 

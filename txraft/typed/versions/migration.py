@@ -21,9 +21,10 @@ from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.model.machine import OWN_PARTS, is_machine
 from txraft.typed.model.parts import layout_of
+from txraft.typed.model.stores import new_store
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.types import describe, reads, show
-from txraft.typed.versions.schemas import Schema, require_all_compatible, schema_of
+from txraft.typed.versions.schemas import Obstacles, Schema, require_all_compatible, schema_of
 
 F = TypeVar("F", bound=Callable[..., None])
 
@@ -140,7 +141,7 @@ class Lineage:
         version = in_force[""].version
         machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
         try:
-            require_all_compatible(self.newest.__name__, self._schemas[machine], in_force)
+            require_all_compatible(self.newest.__name__, self._schemas[machine], in_force, _obstacles_of(machine))
         except WrongVersion as error:
             following = self.following(machine)
             if following is not None:
@@ -188,6 +189,10 @@ def changed_results(machine: Any) -> Iterator[str]:
                     f"{version_of(each.old)}. A client with the other class can't read the result, although its call "
                     "has run; give the command a new name"
                 )
+
+
+def _obstacles_of(machine: Any) -> Obstacles:
+    return lambda old, new: new_store(machine).obstacles(old, new)
 
 
 def _schemas_of(machine: Any) -> dict[str, Schema]:

@@ -12,7 +12,7 @@ versions of all parts in force.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -34,6 +34,9 @@ from txraft.typed.values.types import Description, describe, reads, show
 PART = "part"
 
 MIGRATE = "Undo this, or write a migration: see docs/deploy.md#migrations"
+
+Obstacles = Callable[[str, str], Sequence[str]]
+"""See `Store.obstacles`."""
 
 
 class Method(msgspec.Struct, frozen=True, array_like=True):
@@ -194,7 +197,9 @@ def follow(
     return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}))
 
 
-def require_all_compatible(name: str, own: Mapping[str, Schema], in_force: Mapping[str, Schema]) -> None:
+def require_all_compatible(
+    name: str, own: Mapping[str, Schema], in_force: Mapping[str, Schema], obstacles: Obstacles | None = None
+) -> None:
     """Like `require_compatible`, for the schemas of a machine and its parts, by path."""
     # An owner comes first, and misses a part that `own` lacks.
     for path in sorted(in_force):
@@ -202,29 +207,35 @@ def require_all_compatible(name: str, own: Mapping[str, Schema], in_force: Mappi
         owners = [".".join(steps[:count]) for count in range(len(steps))]
         # An owner chooses the type arguments and the class of its part.
         may_differ = any(own[each].version > in_force[each].version for each in owners)
-        require_compatible(".".join([name, *steps]), own[path], in_force[path], may_differ)
+        require_compatible(".".join([name, *steps]), own[path], in_force[path], may_differ, obstacles)
 
 
-def require_compatible(name: str, own: Schema, in_force: Schema, may_differ: bool = False) -> None:
+def require_compatible(
+    name: str, own: Schema, in_force: Schema, may_differ: bool = False, obstacles: Obstacles | None = None
+) -> None:
     """
     Check that a server with the class `own` can carry on data of the version `in_force`.
 
     :param name: the name of the class, for messages. That of a part is followed by the path.
     :param may_differ: the class needs no higher version for a change.
+    :param obstacles: judges a change of tables. None: each one needs a migration.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
     old, new = in_force.version, own.version
     owner = name.rpartition(".")[0]
     if new < old:
         raise WrongVersion(
-            f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here"
+            f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here; "
+            f"to undo that release, deploy the old behaviour with the declarations of version {old}: see "
+            "docs/deploy.md#roll-back"
         )
     if own.revision < in_force.revision:
         raise WrongVersion(f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here")
     may_differ |= own.revision > in_force.revision
-    changes = [*_changes(in_force, own)]
+    of_store = [*_changes_of_store(in_force.constants, own.constants, obstacles)]
+    changes = [*_changes(in_force, own), *of_store]
     # A higher version wouldn't help for other tables.
-    may_differ |= not all(is_compatible for _, is_compatible in _changes_of_store(in_force.constants, own.constants))
+    may_differ |= not all(is_compatible for _, is_compatible in of_store)
     if new == old and changes and not may_differ:
         advice = (
             f"Raise the `version` of its class or of {owner}" if owner else f"Write `version = {old + 1}` in the class"
@@ -254,18 +265,24 @@ def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
     for name in sorted(old.constants.keys() & new.constants):
         if old.constants[name] != new.constants[name] and not is_of_store(name) and name != REVISION:
             yield _change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
-    yield from _changes_of_store(old.constants, new.constants)
     if old.wakes != new.wakes:
         yield _change(*("wake()" if each.wakes else None for each in (old, new))), new.wakes
 
 
-def _changes_of_store(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> Iterator[tuple[str, bool]]:
+def _changes_of_store(
+    old: Mapping[str, bytes], new: Mapping[str, bytes], obstacles: Obstacles | None
+) -> Iterator[tuple[str, bool]]:
+    tables = []
     for name in sorted(filter(is_of_store, {*old, *new} - {SQL})):
         was, now = (_any.decode(each[name]) if name in each else None for each in (old, new))
         if was != now and name == MAX_BYTES:
             yield _change(f"max_bytes={was}", f"max_bytes={now}"), True
         elif was != now:
-            yield _change(was, now), False
+            tables.append(_change(was, now))
+    problems: Sequence[str] = tables
+    if tables and obstacles is not None and SQL in old and SQL in new:
+        problems = obstacles(_any.decode(old[SQL]), _any.decode(new[SQL]))
+    yield from ((text, not problems) for text in problems or tables)
 
 
 def _reads_calls(new: Method, old: Method) -> bool:

@@ -1,0 +1,171 @@
+"""
+The changes of a schema that need no migration.
+
+Each server makes them at the entry that activates their version. An entry can't be refused, so these are only the
+changes that no row can make fail. `plan` proves that without the rows, before a server starts with the new class.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import apsw
+
+from txraft.errors import DatabaseError, DatabaseFailed
+from txraft.parts.database import schema
+from txraft.parts.database.connection import Connection
+from txraft.parts.database.pages import MemoryFile, Pages
+from txraft.parts.database.tokens import canonical, listed, lower, quoted, words
+
+_RULES = {"check": "CHECK", "references": "REFERENCES", "as": "a generated value"}
+"""What a new column can't have, by the word that shows it."""
+_VIRTUAL = 2
+"""How `PRAGMA table_xinfo` marks a column that is computed when it is read."""
+
+
+class Plan(NamedTuple):
+    """
+    The way from one schema to another.
+
+    :ivar obstacles: a text for each difference that needs a migration. The statements are only valid without any.
+    """
+
+    statements: tuple[str, ...]
+    obstacles: tuple[str, ...]
+
+
+class _Object(NamedTuple):
+    """A row of `sqlite_schema`."""
+
+    kind: str
+    name: str
+    table: str
+    sql: str
+
+
+class _NeedsMigration(Exception):
+    """The message describes one difference."""
+
+
+@functools.cache
+def plan(old: str, new: str) -> Plan:
+    """Return how the tables of one schema become those of another. Logs rely on the result, so it must never change."""
+    if schema.declared(old) == schema.declared(new):
+        return Plan((), ())
+    with _empty(old) as before, _empty(new) as after:
+        found = _compare(before, after)
+        return found if found.obstacles else found._replace(obstacles=(*_rehearse(before, found, new),))
+
+
+def extend(connection: Connection, found: Plan) -> None:
+    """Run the statements of a plan, and close the connection afterwards. :raises DatabaseFailed:"""
+    # An entry of an index may be longer than the longest row.
+    connection.raw.limit(apsw.SQLITE_LIMIT_LENGTH, (1 << 31) - 1)
+    # For a new column of a STRICT table, SQLite checks all rows again. A CHECK may depend on the time.
+    connection.own("PRAGMA ignore_check_constraints=ON")
+    connection.own("BEGIN")
+    for sql in found.statements:
+        connection.own(sql)
+    connection.own("COMMIT")
+
+
+@contextlib.contextmanager
+def _empty(text: str) -> Iterator[Connection]:
+    with contextlib.closing(Connection(Pages(MemoryFile()))) as connection:
+        schema.create(connection, text)
+        yield connection
+
+
+def _objects(connection: Connection) -> dict[tuple[str, str], _Object]:
+    """Return the objects in their declared order, by kind and name."""
+    sql = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"
+    return {(row[0], lower(row[1])): _Object(*row) for row in connection.own(f"{sql} ORDER BY rowid")}
+
+
+def _compare(before: Connection, after: Connection) -> Plan:
+    old, new = _objects(before), _objects(after)
+    same = {key for key in old.keys() & new if canonical(old[key].sql) == canonical(new[key].sql)}
+    statements, obstacles = [], []
+    for key, each in old.items():
+        # The order in which triggers were made decides in which order they fire. So all of them are made again.
+        if each.kind == ("trigger" if key in same else "index"):
+            statements.append(f"DROP {each.kind} {quoted(each.name)}")
+        elif key not in new:
+            obstacles.append(f"`{canonical(each.sql)}` is missing")
+    for key, each in new.items():
+        try:
+            if key not in same:
+                statements += _statements_for(each, old, before, after)
+            elif each.kind == "trigger":
+                statements.append(each.sql)
+        except _NeedsMigration as error:
+            obstacles.append(str(error))
+    return Plan((*statements,), (*obstacles,))
+
+
+def _statements_for(
+    new: _Object, objects: Mapping[tuple[str, str], _Object], before: Connection, after: Connection
+) -> list[str]:
+    """Return what makes a new or changed object. `objects` are the old ones. :raises _NeedsMigration:"""
+    if new.kind == "index" and ("table", lower(new.table)) in objects:
+        _require_plain(new, after)
+    old = objects.get((new.kind, lower(new.name)))
+    if old is None or new.kind == "index":
+        return [new.sql]
+    if new.kind == "table":
+        count, total = (len(each.own(f"PRAGMA table_xinfo({quoted(new.name)})")) for each in (before, after))
+        head, items, tail = listed(new.sql)
+        if total > count and canonical(f"{head}({','.join(items[:count] + items[total:])}){tail}") == canonical(
+            old.sql
+        ):
+            return [_new_column(new.name, column, "strict" in words(tail)) for column in items[count:total]]
+    advice = ", and a table can only get columns after its last one" if new.kind == "table" else ""
+    raise _NeedsMigration(f"`{canonical(old.sql)}` is now `{canonical(new.sql)}`{advice}")
+
+
+def _require_plain(index: _Object, connection: Connection) -> None:
+    """:raises _NeedsMigration: a row that exists could break this index."""
+    table = quoted(index.table)
+    [about] = [row for row in connection.own(f"PRAGMA index_list({table})") if row[1] == index.name]
+    stored = {row[0] for row in connection.own(f"PRAGMA table_xinfo({table})") if row[6] != _VIRTUAL}
+    columns = [row[1] for row in connection.own(f"PRAGMA index_info({quoted(index.name)})")]
+    for has_it, what in (
+        (about[2], "UNIQUE"),
+        (about[4], "WHERE"),
+        (not stored.issuperset(columns), "an expression"),
+        (len({*columns}) < len(columns), "a column twice"),
+    ):
+        if has_it:
+            raise _NeedsMigration(f"`{canonical(index.sql)}` is new, and has {what}, which can fail at an existing row")
+
+
+def _new_column(table: str, column: str, is_strict: bool) -> str:
+    """Return the statement that adds a column. :raises _NeedsMigration: it could fail in a table with rows."""
+    title, depth = f"the new column `{canonical(column)}` of {table}", 0
+    for word in words(column):
+        depth += (word == "(") - (word == ")")
+        if not depth and word in _RULES:
+            raise _NeedsMigration(f"{title} has {_RULES[word]}, which can fail at an existing row")
+    # SQLite refuses some columns only if the table has a row.
+    with _empty(f'CREATE TABLE t ("txraft column" INTEGER){" STRICT" * is_strict}') as connection:
+        connection.own("INSERT INTO t VALUES (0)")
+        try:
+            connection.run(f"ALTER TABLE t ADD COLUMN {column}", ())
+            [(why,)] = connection.run("PRAGMA quick_check(1)", ())
+        except DatabaseError as error:
+            why = str(error).partition(", in `")[0]
+    if why != "ok":
+        raise _NeedsMigration(f"{title} can't be added to existing rows ({why})")
+    return f"ALTER TABLE {quoted(table)} ADD COLUMN {column}"
+
+
+def _rehearse(connection: Connection, found: Plan, new: str) -> Iterator[str]:
+    """Run a plan on the old schema's empty tables. Yield a text unless they become those of the new schema."""
+    try:
+        extend(connection, found)
+        schema.require_migrated(connection, new)
+    except (DatabaseFailed, ValueError) as error:
+        yield f"the new tables can't be made from the old ones ({error})"
