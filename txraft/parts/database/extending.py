@@ -64,7 +64,7 @@ def extend(connection: Connection, found: Plan) -> None:
     """Run the statements of a plan, and close the connection afterwards. :raises DatabaseFailed:"""
     # An entry of an index may be longer than the longest row.
     connection.raw.limit(apsw.SQLITE_LIMIT_LENGTH, (1 << 31) - 1)
-    # For a new column of a STRICT table, SQLite checks all rows again. A CHECK may depend on the time.
+    # For a new column of a STRICT table, some versions of SQLite check all rows again. A CHECK may use the time.
     connection.own("PRAGMA ignore_check_constraints=ON")
     connection.own("BEGIN")
     for sql in found.statements:
