@@ -99,13 +99,13 @@ def add_export_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def export(options: argparse.Namespace) -> int:
-    from txraft.parts.database import operators
+    from txraft.parts.database import exporting
 
     directory = os.path.dirname(options.file) or os.curdir
     if not os.access(directory, os.W_OK | os.X_OK):
         raise TxraftError(
             f"{options.file}: its directory doesn't exist, or you may not write to it; choose another one"
         )
-    size = operators.export(options.backup, options.file)
+    size = exporting.export(options.backup, options.file)
     print(tables.printable(f"{options.file} has the database of {options.backup}: {tables.size(size)}."))
     return 0

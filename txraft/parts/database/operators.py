@@ -8,20 +8,14 @@ request of a client can reach them.
 from __future__ import annotations
 
 import contextlib
-import os
-import tempfile
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from txraft.errors import DatabaseError, InvalidStatement, Stopped, WrongVersion
-from txraft.parts.database.pages import PAGE_BYTES, page_count
+from txraft.errors import DatabaseError, InvalidStatement, Stopped
 from txraft.parts.database.tokens import quoted, shown, words
-from txraft.storage.files import FileSystem
-from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.typed.calls.methods import error_in
 from txraft.typed.calls.prefixes import REPAIR
-from txraft.typed.state_machine import has_database
 
 if TYPE_CHECKING:
     from txraft.parts.database.store import Store
@@ -127,36 +121,3 @@ def repaired(outcome: bytes) -> int:
     if outcome[:1] != b"=":
         raise DatabaseError(error_in(outcome).partition(": ")[2])
     return int(outcome[1:])
-
-
-def export(backup: str, path: str) -> int:
-    """
-    Write the database in a backup as an ordinary SQLite file, and return its size. This needs no class and no apsw.
-
-    Only its owner can read the file. It appears whole or not at all.
-
-    :raises FileExistsError: `path` exists.
-    :raises StorageError: the backup is damaged.
-    :raises WrongVersion: the backup has no database.
-    """
-    if os.path.lexists(path):
-        raise FileExistsError(f"{path} exists; remove it, or choose another name")
-    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
-        reader.verify()
-    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
-        if not has_database(reader.next_chunk() or b""):
-            raise WrongVersion(f"{backup} is the backup of a state machine without a Database")
-        size = page_count(reader.next_chunk() or b"") * PAGE_BYTES
-        descriptor, partial = tempfile.mkstemp(prefix=".export-", dir=os.path.dirname(os.path.abspath(path)))
-        try:
-            with open(descriptor, "wb") as file:
-                while file.tell() < size:
-                    if not file.write(reader.next_chunk() or b""):
-                        raise WrongVersion(f"{backup} lacks a part of its database")
-                file.flush()
-                os.fsync(descriptor)
-            os.rename(partial, path)
-        except BaseException:
-            os.unlink(partial)
-            raise
-    return size

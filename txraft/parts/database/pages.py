@@ -7,6 +7,8 @@ There is no write-ahead log, and so no checkpoint that could block the server.
 
 The table also has a checksum of each page. Damage of the file stops this server before it gets into a result or into a
 snapshot.
+
+The file keeps deleted content until SQLite uses its place again. `Pages.chunks` leaves that out.
 """
 
 from __future__ import annotations
@@ -20,13 +22,14 @@ import tempfile
 import weakref
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from google_crc32c import value as checksum
 
 from txraft.errors import DatabaseFailed
+from txraft.parts.database.blanking import PAGE_BYTES as PAGE_BYTES
+from txraft.parts.database.blanking import ZEROS, Blanker
 
-PAGE_BYTES = 4096
 CHUNK_PAGES = 256
 """A chunk of a snapshot has so many pages."""
 
@@ -34,7 +37,9 @@ MAX_MEMORY_BYTES = 64 << 20
 """Outside of a server, a larger snapshot is restored to a temporary file."""
 
 _COUNT_BYTES = 8
-_ZEROS = bytes(PAGE_BYTES)
+_SPARSE = b"\2"
+"""Follows the number of pages if the chunks leave out blank pages. Each chunk then begins with a bit for each page."""
+_MAP_BYTES = CHUNK_PAGES // 8
 _FIRST_DESCRIPTOR = 10
 """A forked child needs the lowest numbers for itself."""
 _SLOW_CLOSE_BYTES = 16 << 20
@@ -156,7 +161,7 @@ class Pages:
         """Return a page. :raises DatabaseFailed: it isn't what was written."""
         place = self.places[number]
         if place < 0:
-            return _ZEROS
+            return ZEROS
         page = self.file.read(PAGE_BYTES, place * PAGE_BYTES)
         if checksum(page) != self._sums[number]:
             raise failure(self.file.directory, f"page {number + 1} is damaged")
@@ -213,30 +218,46 @@ class Pages:
 
     # -- copies
 
-    def chunks(self) -> Iterator[bytes]:
-        """Yield the number of pages, and then the pages. Together these are an ordinary SQLite file."""
-        yield len(self).to_bytes(_COUNT_BYTES)
-        for first in range(0, len(self), CHUNK_PAGES):
-            pages = [*map(self.read, range(first, min(first + CHUNK_PAGES, len(self))))]
-            if not first:
+    def chunks(self, is_sparse: bool = False) -> Iterator[bytes]:
+        """
+        Yield the number of pages, and then the pages without deleted content. See docs/formats.md.
+
+        :param is_sparse: leave out free pages. Release 0.4 can't read that.
+        """
+        yield len(self).to_bytes(_COUNT_BYTES) + _SPARSE * is_sparse
+        blanker = Blanker(lambda number: self.read(number - 1), len(self))
+        for count, _ in enumerate(blanker.survey(), 1):
+            if is_sparse and not count % CHUNK_PAGES:
+                # Between two chunks, a child shows that it is alive, and a server does its other work.
+                yield b""
+        for numbers in self._ranges():
+            pages = [blanker.page(number + 1) for number in numbers]
+            if not numbers.start:
                 # The header counts commits, twice. Servers commit at different moments.
                 pages[0] = b"".join([pages[0][:24], b"\0\0\0\1", pages[0][28:92], b"\0\0\0\1", pages[0][96:]])
+            if is_sparse:
+                present = {at: page for at, page in enumerate(pages) if page != ZEROS}
+                pages = [sum(1 << at for at in present).to_bytes(_MAP_BYTES, "little"), *present.values()]
             yield b"".join(pages)
 
-    def extend(self, chunk: bytes) -> None:
-        """Add whole pages at the end."""
-        count = len(chunk) // PAGE_BYTES
+    def _ranges(self) -> Iterator[range]:
+        return (range(first, min(first + CHUNK_PAGES, len(self))) for first in range(0, len(self), CHUNK_PAGES))
+
+    def extend(self, chunk: bytes, are_present: Sequence[bool] | None = None) -> None:
+        """Add whole pages at the end. Where `are_present` is false, add a blank page that takes no space."""
         self.file.write(chunk, self._end * PAGE_BYTES)
-        self.places.extend(range(self._end, self._end + count))
-        self._sums.extend(checksum(chunk[at : at + PAGE_BYTES]) for at in range(0, len(chunk), PAGE_BYTES))
-        self._end += count
+        sums = (checksum(chunk[at : at + PAGE_BYTES]) for at in range(0, len(chunk), PAGE_BYTES))
+        for is_present in [True] * (len(chunk) // PAGE_BYTES) if are_present is None else are_present:
+            self.places.append(self._end if is_present else -1)
+            self._sums.append(next(sums) if is_present else 0)
+            self._end += is_present
 
     def copy_to(self, file: File, alive: Callable[[], None] = lambda: None) -> Pages:
         """Return a copy in another file. `alive` is called after each step."""
-        copy, chunks = Pages(file), self.chunks()
-        next(chunks)
-        for chunk in chunks:
-            copy.extend(chunk)
+        copy = Pages(file)
+        for numbers in self._ranges():
+            written = [self.read(number) for number in numbers if self.places[number] >= 0]
+            copy.extend(b"".join(written), [self.places[number] >= 0 for number in numbers])
             alive()
         return copy
 
@@ -261,13 +282,6 @@ class Pages:
         return pages
 
 
-def page_count(first_chunk: bytes) -> int:
-    """Return how many pages follow the first of `Pages.chunks`. :raises ValueError: it is another chunk."""
-    if len(first_chunk) != _COUNT_BYTES:
-        raise ValueError("the snapshot is malformed: its database has no size")
-    return int.from_bytes(first_chunk)
-
-
 class Receiver:
     """Makes pages from `Pages.chunks`."""
 
@@ -275,6 +289,7 @@ class Receiver:
         self._directory = directory
         self._pages: Pages | None = None
         self._count = 0
+        self._is_sparse = False
 
     @property
     def is_done(self) -> bool:
@@ -284,13 +299,21 @@ class Receiver:
     def add(self, chunk: bytes) -> None:
         """:raises ValueError: the chunk doesn't fit."""
         if self._pages is None:
-            self._count = page_count(chunk)
+            if len(chunk) < _COUNT_BYTES or chunk[_COUNT_BYTES:] not in (b"", _SPARSE):
+                raise ValueError("the snapshot is malformed, or of a later release: its database has no size")
+            self._count, self._is_sparse = int.from_bytes(chunk[:_COUNT_BYTES]), len(chunk) > _COUNT_BYTES
             is_large = self._count * PAGE_BYTES > MAX_MEMORY_BYTES
             self._pages = Pages(new_file(self._directory or (tempfile.gettempdir() if is_large else None)))
-        elif len(chunk) % PAGE_BYTES or len(self._pages) + len(chunk) // PAGE_BYTES > self._count:
-            raise ValueError("the snapshot is malformed: a chunk of its database has the wrong size")
+            return
+        left = self._count - len(self._pages)
+        if self._is_sparse and chunk:
+            bits, chunk = int.from_bytes(chunk[:_MAP_BYTES], "little"), chunk[_MAP_BYTES:]
+            are_present = [bool(bits >> at & 1) for at in range(min(left, CHUNK_PAGES))]
         else:
-            self._pages.extend(chunk)
+            are_present = [True] * min(left, len(chunk) // PAGE_BYTES)
+        if len(chunk) != sum(are_present) * PAGE_BYTES:
+            raise ValueError("the snapshot is malformed: a chunk of its database has the wrong size")
+        self._pages.extend(chunk, are_present)
 
     def finish(self) -> Pages:
         """:raises ValueError: chunks are missing."""

@@ -380,11 +380,11 @@ class Store:
         return self._flushed().pages.freeze()
 
     def chunks(self) -> Iterator[bytes]:
-        return self._chunks(self.freeze())
+        return self._chunks(self.freeze(), is_sparse=self._part._txraft_revision >= 3)
 
-    def _chunks(self, view: Pages) -> Iterator[bytes]:
+    def _chunks(self, view: Pages, is_sparse: bool) -> Iterator[bytes]:
         with self._guarded():
-            yield from view.chunks()
+            yield from view.chunks(is_sparse)
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         with self._guarded(), contextlib.closing(Connection(self.freeze())) as connection:

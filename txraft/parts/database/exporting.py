@@ -1,0 +1,82 @@
+"""Turns the database in a backup into an ordinary SQLite file, for `raftctl export`. It needs no class and no apsw."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+
+from txraft.errors import WrongVersion
+from txraft.parts.database.pages import Pages, Receiver
+from txraft.storage.files import FileSystem
+from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.typed.state_machine import has_database
+
+_FREE_PAGES = slice(36, 40)
+"""Their number, in the header of the file."""
+_KEEPS_ROWIDS = (3, 35)
+"""From this version of SQLite on, `VACUUM INTO` is known to keep all rowids, unlike `VACUUM`."""
+
+
+def export(backup: str, path: str) -> int:
+    """
+    Write the database in a backup to `path`, without deleted content and free pages. Return the size of the file.
+
+    Only its owner can read the file. It appears whole or not at all.
+
+    :raises FileExistsError: `path` exists.
+    :raises StorageError: the backup is damaged.
+    :raises WrongVersion: the backup has no database.
+    """
+    if os.path.lexists(path):
+        raise FileExistsError(f"{path} exists; remove it, or choose another name")
+    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
+        reader.verify()
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(path))) as directory:
+        made, compact = os.path.join(directory, "pages"), os.path.join(directory, "compact")
+        try:
+            has_free_pages = _write(_pages_in(backup, directory), made)
+        except ValueError as error:
+            raise WrongVersion(f"{backup}: {error}") from None
+        if has_free_pages and _compact(made, compact):
+            made = compact
+        os.chmod(made, 0o600)
+        with open(made, "rb") as file:
+            os.fsync(file.fileno())
+        os.rename(made, path)
+    return os.path.getsize(path)
+
+
+def _pages_in(backup: str, directory: str) -> Pages:
+    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
+        if not has_database(reader.next_chunk() or b""):
+            raise WrongVersion(f"{backup} is the backup of a state machine without a Database")
+        receiver = Receiver(directory)
+        while not receiver.is_done and (chunk := reader.next_chunk()) is not None:
+            receiver.add(chunk)
+    return receiver.finish()
+
+
+def _write(pages: Pages, path: str) -> bool:
+    """Blank the pages once more, since release 0.4 may have made the backup. Return whether some are free."""
+    chunks = pages.chunks()
+    next(chunks)
+    with open(path, "wb") as file:
+        file.writelines(chunks)
+    return any(pages.read(0)[_FREE_PAGES])
+
+
+def _compact(path: str, compact: str) -> bool:
+    """Copy a file without its free pages. Return False if Python's own SQLite can't: the schema may be too new."""
+    try:
+        import sqlite3
+    except ImportError:
+        return False
+    if sqlite3.sqlite_version_info < _KEEPS_ROWIDS:
+        return False
+    try:
+        with contextlib.closing(sqlite3.connect(path)) as connection:
+            connection.execute("VACUUM INTO ?", (compact,))
+    except sqlite3.Error:
+        return False
+    return True
