@@ -10,8 +10,6 @@ import pytest
 
 from tests.support.awkward import Awkward
 from tests.support.simulated_api import PASSWORD, Ports, serving
-from tests.support.simulated_deployments import World, show_code
-from tests.support.tills import capped
 from txraft import Machine, command, query
 from txraft.api.arguments import MAX_VALUES, identity_of
 from txraft.errors import ConfigError
@@ -250,20 +248,7 @@ def test_a_leader_that_loses_its_majority_says_that_the_outcome_is_unknown(key):
     assert ports.ask("POST", DEPOSIT, FIVE, at=others[0], **key).json == (5 if key else 10)
 
 
-def test_a_server_on_standby_serves_nothing(monkeypatch):
-    show_code(monkeypatch)
-    world = World()
-    ports = Ports(world.cluster)
-    world.cluster.on_start = lambda server: (world.network._open_port(server), ports.open(server))
-    world.deploy("s1", capped)
-    for request in ("POST", "/call/sell", {"number": 1, "amount": 1}), ("GET", "/call/x"), ("GET", "/openapi.json"):
-        client = ports.connect("s1")
-        response = client.ask(*request)
-        assert (response.problem, client.is_closed) == ((503, "not_done"), True)
-        assert "on standby" in response.json["detail"]
-
-
-def test_a_quarantine_ends_watches_and_calls():
+def test_a_quarantined_server_passes_watches_and_calls_to_the_leader():
     ports = serving(Bank, 3)
     cluster = ports.cluster
     cluster.record.compares, cluster.record.skews = True, {}
@@ -275,9 +260,12 @@ def test_a_quarantine_ends_watches_and_calls():
     watching = ports.connect(odd).begin("GET", BALANCE, **EVENTS)
     cluster.record.skews[odd] = b"odd"
     cluster.elect().replicas.check()
-    assert cluster.run_until(lambda: watching.is_closed)
-    assert "differs" in watching.response.events[-1]["detail"]
-    assert ports.ask("GET", BALANCE, at=odd).problem == (503, "not_done")
+    assert cluster.run_until(lambda: cluster.node(odd).replicas.is_quarantined)
+    cluster.servers[odd].machine.machine.balances["ann"] = 77
+    assert ports.ask("GET", BALANCE, at=odd).json == 0
+    assert ports.ask("POST", DEPOSIT, FIVE, at=odd).json == 5
+    cluster.run(0.5)
+    assert (watching.response.events, len(cluster.node(odd).watches)) == ([0, 5], 0)
 
 
 # -- idempotency keys

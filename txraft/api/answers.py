@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txraft.api.connection import Exchange
+from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
 from txraft.typed.calls.methods import decode_outcome
@@ -31,7 +31,7 @@ class Answer:
 
     __slots__ = ("_exchange", "_later", "_method", "_user")
 
-    def __init__(self, exchange: Exchange, method: MethodInfo, user: User, later: Later) -> None:
+    def __init__(self, exchange: BaseExchange, method: MethodInfo, user: User, later: Later) -> None:
         self._exchange, self._method, self._user, self._later = exchange, method, user, later
 
     def callback(self, outcome: Any) -> None:
@@ -53,12 +53,12 @@ class Answer:
 
     def _require_user(self) -> None:
         """A server that was behind has caught up for the read, and may know by now that the user is gone."""
-        now = self._exchange.connection.host.logins.present(self._user)
+        now = self._exchange.server.logins.present(self._user)
         if now is None or now.password != self._user.password:
             raise Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again")
 
     def _slice(self, coming: Iterator[bytes], made: list[bytes]) -> None:
-        seconds = self._exchange.connection.host.reactor.seconds
+        seconds = self._exchange.server.reactor.seconds
         deadline = seconds() + SLICE_S
         for piece in coming:
             made.append(piece)
@@ -100,7 +100,7 @@ class Watch(Answer):
         self._ask()
 
     def _ask(self) -> None:
-        self._waiting = self._exchange.connection.host.watch(self._call, lambda outcome: outcome != self._seen)
+        self._waiting = self._exchange.server.watch(self._call, lambda outcome: outcome != self._seen)
         self._waiting.addBoth(self._note)
 
     def _note(self, outcome: Any) -> None:
@@ -108,9 +108,9 @@ class Watch(Answer):
         self.callback(outcome)
 
     def _send(self, result: bytes) -> None:
-        self._exchange.send_event(b"data: %b\n\n" % result)
+        self._exchange.send_result(result)
         self._is_held = True
-        if not self._exchange.connection.is_behind:
+        if not self._exchange.is_behind:
             self._resume()
 
     def _resume(self) -> None:

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec import inspect as kinds
 
-from txraft.api.connection import Exchange
+from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import arguments_from_texts
@@ -35,7 +35,7 @@ _SHORT = 10**18
 _encode = msgspec.json.Encoder().encode
 
 
-def arguments_of(exchange: Exchange, method: MethodInfo, query: bytes) -> Any:
+def arguments_of(exchange: BaseExchange, method: MethodInfo, query: bytes) -> Any:
     """
     Return the arguments by name, for `call_from_json`.
 
@@ -58,7 +58,7 @@ def arguments_of(exchange: Exchange, method: MethodInfo, query: bytes) -> Any:
     return arguments
 
 
-def _from_body(exchange: Exchange) -> Any:
+def _from_body(exchange: BaseExchange) -> Any:
     media_type, body = exchange.header(b"Content-Type") or b"", exchange.body
     # A form of another web page can't send this type.
     if media_type != b"application/json" and media_type.partition(b";")[0].strip().lower() != b"application/json":
@@ -118,7 +118,7 @@ def _too_many(what: str, **members: Any) -> Problem:
 # -- idempotency keys
 
 
-def key_of(exchange: Exchange) -> bytes | None:
+def key_of(exchange: BaseExchange) -> bytes | None:
     """
     Return the idempotency key, or None. It may be in quotes, as a structured header has its texts.
 

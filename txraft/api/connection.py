@@ -18,8 +18,10 @@ from twisted.python.failure import Failure
 from twisted.web import http
 from zope.interface import implementer
 
-from txraft.api.problems import MEDIA_TYPE, Kind, Problem, problem_of
-from txraft.frontend import Connection, ConnectionFactory
+from txraft.api.exchange import BaseExchange
+from txraft.api.problems import MEDIA_TYPE, Kind, Problem
+from txraft.errors import Quarantined, Stopped
+from txraft.frontend import Connection, ConnectionFactory, User
 
 TICK_S = 5
 """How often a connection looks at the times below. Each may be exceeded by so much."""
@@ -47,6 +49,9 @@ _MAX_CHECKED, _MAX_CHECKED_BYTES = 32, 512
 _OF_FRAMING = frozenset([b"Content-Length", b"Transfer-Encoding", b"Connection", b"Expect"])
 """The headers that twisted.web itself acts on."""
 
+_MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
+"""Each other status tells the client that nothing was done."""
+
 _SAFETY = b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nCross-Origin-Resource-Policy: same-origin\r\n"
 
 
@@ -57,28 +62,22 @@ def _head(status: int, media_type: str, now_s: int) -> bytes:
     return lines % (status, phrase, http.datetimeToString(now_s), media_type.encode()) + _SAFETY
 
 
-class Exchange(http.Request):
+class Exchange(BaseExchange, http.Request):
     """
-    A request, and the way to its response. Only the first response counts.
+    A request on a connection of this server.
 
-    :ivar headers: the values of each header, by its name as in `Content-Type`.
-    :ivar is_over: whether it has its response, or the client has left.
-    :ivar is_submitted: whether the node has a command for it. From then on, no error may say that nothing was done.
-    :ivar on_over: called when it is over.
-    :ivar on_caught_up: called when the client of a stream has read what was sent.
-    :ivar on_users: called when the users have changed.
+    :ivar is_in_doubt: whether an earlier attempt to pass it on may have been executed.
+    :ivar waiting: when it began to wait for a server that serves, and when there last was a leader; else None.
     """
 
-    body = b""
-    is_over = is_streaming = is_submitted = False
-    on_over: Callable[[], object] | None = None
-    on_caught_up: Callable[[], object] | None = None
-    on_users: Callable[[], object] | None = None
+    is_streaming = is_in_doubt = False
+    waiting: tuple[float, float] | None = None
+    _last_result = b""
 
     def __init__(self, channel: _Channel, queued: object = False) -> None:
         super().__init__(channel)
         self.connection = channel.connection
-        self.headers: dict[bytes, list[bytes]] = {}
+        self.server, self.headers = self.connection.host, {}
         self._pieces: list[bytes] = []
         self._size = 0
 
@@ -112,40 +111,53 @@ class Exchange(http.Request):
 
     # -- for handlers
 
-    def header(self, name: bytes) -> bytes | None:
-        """:raises Problem: the request has this header twice."""
-        values = self.headers.get(name)
-        if values is not None and len(values) > 1:
-            raise Problem(Kind.BAD_REQUEST, f"the header {name.decode()} is there twice")
-        return values[0] if values else None
+    @property
+    def is_behind(self) -> bool:
+        return self.connection.is_behind
 
-    def attempt(self, step: Callable[..., object], *arguments: object) -> None:
-        """Call a function, unless this exchange is over. What it raises becomes the response."""
-        if not self.is_over:
-            try:
-                step(*arguments)
-            except Exception as error:
-                self.fail(error)
+    def known_user(self, credentials: bytes) -> User | None:
+        return self.connection.user if credentials == self.connection.credentials else None
+
+    def log_in(self, credentials: bytes, name: str, password: bytes, then: Callable[[User | None], None]) -> None:
+        def end(is_right: bool) -> None:
+            connection.credentials = credentials if is_right else None
+            self.attempt(then, connection.user if is_right else None)
+
+        connection = self.connection
+        connection.credentials = None
+        connection.log_in(name, password).addCallback(end).addErrback(connection.abort)
 
     def fail(self, error: BaseException | None) -> None:
-        """Respond with the problem for an exception. A stream gets it as its last event."""
-        problem = problem_of(error)
-        if problem.kind is Kind.INTERNAL_ERROR and not self.is_over:
-            self._log.failure("unexpected error for a request on api_port", Failure(error))
-        if self.is_streaming:
-            self.send_event(b"event: problem\ndata: %b\n\n" % problem.encode())
-            self.connection.end(self, b"0\r\n\r\n" if self.chunked else b"")
-        else:
-            self.respond(problem.encode(), problem.kind.status, MEDIA_TYPE, problem.headers)
+        """Respond with the problem for an exception, unless another server can answer."""
+        if self.is_over or self.connection.pass_on(self, error):
+            return
+        # The client's next connection may reach another server.
+        self.connection.is_last |= isinstance(error, Quarantined | Stopped)
+        super().fail(error)
 
     def respond(
         self, body: bytes, status: int = 200, media_type: str = "application/json", headers: Mapping[str, str] = {}
     ) -> None:
-        """Send the response. A line break ends its JSON, for the sake of a shell's prompt."""
-        if not self.is_over:
+        """A line break ends the JSON, for the sake of a shell's prompt."""
+        if self.is_over:
+            return
+        if self.is_streaming:
+            self.send_event(b"event: problem\ndata: %b\n\n" % body)
+            self.connection.end(self, b"0\r\n\r\n" if self.chunked else b"")
+        elif self.is_in_doubt and status not in _MAY_BE_DONE:
+            why = f"a server may have executed the command, and a further attempt has failed with the status {status}"
+            self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
+        else:
             head = self.connection.head(status, media_type, headers)
             content = b"" if self.method == b"HEAD" else body + b"\n"
             self.connection.end(self, b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body) + 1, content))
+
+    def send_result(self, result: bytes) -> None:
+        """A watch that goes on at another server begins with the present result, which the client may have."""
+        self.waiting = None
+        if result != self._last_result:
+            self._last_result = result
+            self.send_event(b"data: %b\n\n" % result)
 
     def send_event(self, event: bytes) -> None:
         """Send a server-sent event. The first one begins the response."""
@@ -240,6 +252,7 @@ class _Channel(http.HTTPChannel):
 class HttpConnection(Connection):
     """
     :param handle: gets each complete request. It may raise what `problem_of` knows.
+    :param pass_on: gets each request that fails, and the error. Returns whether it goes on with the request.
     :param uploading: the port's connections whose request has a long body.
     :ivar is_last: whether to close this connection after the present response.
     :ivar known_host: the last Host header that was checked.
@@ -250,13 +263,18 @@ class HttpConnection(Connection):
     may_pause = False
 
     def __init__(
-        self, factory: ConnectionFactory, address: str, handle: Callable[[Exchange], None], uploading: set[Connection]
+        self,
+        factory: ConnectionFactory,
+        address: str,
+        handle: Callable[[Exchange], None],
+        pass_on: Callable[[Exchange, BaseException | None], bool],
+        uploading: set[Connection],
     ) -> None:
         super().__init__(factory, address)
         self.is_last = False
         self.known_host: bytes | None = None
         self.credentials: bytes | None = None
-        self._handle, self._uploading = handle, uploading
+        self._handle, self.pass_on, self._uploading = handle, pass_on, uploading
         self._wire, self._channel = _Wire(self), _Channel(self)
         self._channel.makeConnection(self._wire)
         self._exchange: Exchange | None = None

@@ -3,7 +3,7 @@ The port of the HTTP API: who may ask, and for what.
 
 A request has the rights of a client, whatever certificate it comes with. The checks have a fixed order: the origin, the
 state of this server, the user, the method, and last the arguments. So a stranger learns no name of a method, and a
-server on standby doesn't judge a request by code that isn't active.
+server on standby doesn't judge a request by code that isn't active. It passes the request on (`txraft.api.passing`).
 """
 
 from __future__ import annotations
@@ -18,9 +18,11 @@ from urllib.parse import unquote
 from txraft.api.answers import SLICE_S, Answer, Watch
 from txraft.api.arguments import arguments_of, identity_of, key_of
 from txraft.api.connection import TICK_S, Exchange, HttpConnection
+from txraft.api.exchange import BaseExchange
 from txraft.api.openapi import document
+from txraft.api.passing import Passer, Receiver
 from txraft.api.problems import Kind, Problem
-from txraft.errors import ConfigError
+from txraft.errors import ConfigError, NotLeader
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
@@ -59,9 +61,11 @@ def listen(
         if name not in known:
             raise ConfigError(f"api_parts: the class has no part or part's method {name}{suggestion(name, known)}")
     api = Api(host, machine, frozenset(parts), frozenset(names))
+    api.answer_standbys()
+    pass_on = Passer(host, frozenset(parts), api.handle).take
     # Base64 makes bytes a third longer.
     limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S, connections=MAX_CONNECTIONS)
-    protocol = partial(HttpConnection, handle=api.handle, uploading=set())
+    protocol = partial(HttpConnection, handle=api.handle, pass_on=pass_on, uploading=set())
     return host.listen(protocol, interface, port, limits=limits, has_users=True)
 
 
@@ -70,9 +74,9 @@ class Turns:
 
     def __init__(self, host: Host) -> None:
         self._reactor = host.reactor
-        self._waiting: deque[tuple[Exchange, Callable[..., None], tuple[object, ...]]] = deque()
+        self._waiting: deque[tuple[BaseExchange, Callable[..., None], tuple[object, ...]]] = deque()
 
-    def add(self, exchange: Exchange, step: Callable[..., None], *arguments: object) -> None:
+    def add(self, exchange: BaseExchange, step: Callable[..., None], *arguments: object) -> None:
         """Let `exchange` attempt a step after those that wait."""
         self._waiting.append((exchange, step, arguments))
         if len(self._waiting) == 1:
@@ -98,16 +102,21 @@ class Api:
         self._host, self._machine, self._parts, self._names = host, machine, parts, names
         self._later = Turns(host).add
         self._about: MachineInfo | None = None
-        self._served: dict[str, MethodInfo] = {}
-        self._documents: dict[bool, bytes] = {}
+        self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
+        self._documents: dict[tuple[frozenset[str], bool], bytes] = {}
 
     def handle(self, exchange: Exchange) -> None:
-        """Begin to answer a request."""
+        """Begin to answer a request on one of this server's connections."""
         self._check_origin(exchange)
+        exchange.parts = self._parts
         if len(exchange.body) + len(exchange.uri) > SMALL_BYTES:
             self._later(exchange, self._identify, exchange)
         else:
             self._identify(exchange)
+
+    def answer_standbys(self) -> None:
+        """Answer the requests that standbys pass on. A thousand may arrive at once, so each waits in `Turns`."""
+        self._host.tunnels.accept = partial(Receiver, self._host, lambda each: self._later(each, self._identify, each))
 
     # -- who may ask
 
@@ -129,16 +138,14 @@ class Api:
                 advice = f"a proxy for your own pages must not change the Host header, which is {seen} here"
                 raise Problem(Kind.FORBIDDEN, f"the request comes from a web page of another origin; {advice}")
 
-    def _require_serving(self, exchange: Exchange) -> None:
+    def _require_serving(self) -> None:
         if (refusal := self._host.why_not_serving()) is not None:
-            # The client's next connection may reach another server.
-            exchange.connection.is_last = True
             raise refusal
 
-    def _identify(self, exchange: Exchange) -> None:
+    def _identify(self, exchange: BaseExchange) -> None:
         """Find the request's user, and go on with `_route`."""
-        self._require_serving(exchange)
-        logins, connection = self._host.logins, exchange.connection
+        self._require_serving()
+        logins = self._host.logins
         if not logins.is_ready:
             if logins.problem is not None:
                 raise Problem(Kind.NOT_DONE, f"this server is starting: {logins.problem}")
@@ -146,42 +153,41 @@ class Api:
             return
         exchange.on_users = None
         stranger, credentials = logins.present(), exchange.header(b"Authorization")
+        if stranger is not None and exchange.needs_login:
+            raise NotLeader(None, why="the standby has yet to learn who the users are")
         if credentials is None or stranger is ANYBODY:
             if stranger is None:
-                raise Problem(Kind.LOGIN_NEEDED, connection.how_to_log_in)
+                raise Problem(Kind.LOGIN_NEEDED, HttpConnection.how_to_log_in)
             self._route(exchange, stranger)
-        elif credentials == connection.credentials and (user := connection.user) and logins.present(user) is user:
+        elif (user := exchange.known_user(credentials)) and logins.present(user) is user:
             self._route(exchange, user)
         else:
-            connection.credentials = None
-            login = connection.log_in(*_user_and_password(credentials))
-            login.addCallback(partial(exchange.attempt, self._logged_in, exchange, credentials))
-            login.addErrback(connection.abort)
+            exchange.log_in(credentials, *_user_and_password(credentials), partial(self._logged_in, exchange))
 
-    def _logged_in(self, exchange: Exchange, credentials: bytes, is_right: bool) -> None:
-        user = exchange.connection.user
-        if not is_right or user is None:
+    def _logged_in(self, exchange: BaseExchange, user: User | None) -> None:
+        if user is None:
             raise Problem(Kind.LOGIN_NEEDED, "wrong user or password")
-        exchange.connection.credentials = credentials
-        self._require_serving(exchange)
+        self._require_serving()
         self._route(exchange, user)
 
     # -- for what
 
-    def _describe(self) -> MachineInfo:
-        """Return the active version, and bring `_served` up to date."""
+    def _describe(self, parts: frozenset[str]) -> tuple[MachineInfo, dict[str, MethodInfo]]:
+        """Return the active version, and those of its methods that a port with these `api_parts` serves."""
         about = describe_machine(self._machine)
         if about is not self._about:
-            self._about, self._documents, parts = about, {}, self._parts
-            self._served = {name: each for name, each in about.methods.items() if {name, each.part} & {"", *parts}}
-        return about
+            self._about, self._served, self._documents = about, {}, {}
+        if parts not in self._served:
+            named = {"", *parts}
+            self._served[parts] = {name: each for name, each in about.methods.items() if {name, each.part} & named}
+        return about, self._served[parts]
 
-    def _route(self, exchange: Exchange, user: User) -> None:
+    def _route(self, exchange: BaseExchange, user: User) -> None:
         path, _, query = exchange.uri.partition(b"?")
-        about = self._describe()
+        about, served = self._describe(exchange.parts)
         if path.startswith(b"/call/"):
             try:
-                self._call(exchange, about.method(unquote(path[6:]), self._served), query, user)
+                self._call(exchange, about.method(unquote(path[6:]), served), query, user)
             except (UnknownMethod, WrongArguments) as error:
                 self._require_no_repetition(exchange, user, error)
                 raise
@@ -192,11 +198,12 @@ class Api:
             raise Problem(Kind.METHOD_NOT_ALLOWED, "use GET for this path", {"Allow": "GET, HEAD"})
         else:
             has_users = self._host.logins.present() is not ANYBODY
-            if has_users not in self._documents:
-                self._documents[has_users] = dumps(document(about, self._served.values(), has_users))
-            exchange.respond(self._documents[has_users])
+            key = exchange.parts, has_users
+            if key not in self._documents:
+                self._documents[key] = dumps(document(about, served.values(), has_users))
+            exchange.respond(self._documents[key])
 
-    def _call(self, exchange: Exchange, method: MethodInfo, query: bytes, user: User) -> None:
+    def _call(self, exchange: BaseExchange, method: MethodInfo, query: bytes, user: User) -> None:
         if exchange.method != b"POST" and (method.is_command or exchange.method not in _READING):
             what, allowed = ("command", "POST") if method.is_command else ("query", "GET, HEAD, POST")
             raise Problem(Kind.METHOD_NOT_ALLOWED, f"{method.name} is a {what}; use {allowed}", {"Allow": allowed})
@@ -218,7 +225,7 @@ class Api:
             self._host.submit_with_key(user.name, key, identity_of(method, arguments), call, answer)
         exchange.is_submitted = True
 
-    def _require_no_repetition(self, exchange: Exchange, user: User, misfit: Exception) -> None:
+    def _require_no_repetition(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:
         """
         A migration may have changed a method since its command ran. Then "correct the request" would run it twice.
 
@@ -243,7 +250,7 @@ def _user_and_password(credentials: bytes) -> tuple[str, bytes]:
     return name.decode("latin-1"), password
 
 
-def _wants_events(exchange: Exchange, method: MethodInfo) -> bool:
+def _wants_events(exchange: BaseExchange, method: MethodInfo) -> bool:
     """
     Return whether the client prefers events to JSON. A generated client may name both types for each call.
 

@@ -20,6 +20,7 @@ from txraft.node import NodeStatus, RaftNode
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.diagnosis.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
+from txraft.node.requests.tunnels import Tunnels
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
@@ -175,6 +176,15 @@ class Host(MultiService):
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all requests, such as on standby during a deployment, or None."""
         return self._node.why_not_serving()
+
+    @property
+    def tunnels(self) -> Tunnels:
+        """
+        For txraft's HTTP API alone. See `txraft.node.requests.tunnels`.
+
+        :meta private:
+        """
+        return self._node.tunnels
 
     def status(self) -> NodeStatus:
         """Return this server's role, the leader and the members. Cheap."""

@@ -73,6 +73,7 @@ from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.stale import StaleReads
+from txraft.node.requests.tunnels import Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.forking import IForker
@@ -159,6 +160,7 @@ class RaftNode(Service):
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
         self.watches = Watches(server, self.query, partial(self.read_many, ()))
+        self.tunnels = Tunnels(server)
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
         self.stale_reads = StaleReads(
@@ -651,7 +653,9 @@ class RaftNode(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            if not any(part.receive(sender, message.payload) for part in (self.deployments, self.migrations)):
+            if not any(
+                part.receive(sender, message.payload) for part in (self.tunnels, self.deployments, self.migrations)
+            ):
                 self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)

@@ -266,16 +266,21 @@ def make_front_end(
 
 def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) -> None:
     """
-    Let `host` serve the machine over HTTP, if `api_port` is on.
+    Let `host` serve the machine over HTTP, if `api_port` is on. Without it, `host` still answers standbys.
 
     :raises ConfigError: the machine isn't a typed one, or lacks one of `api_parts`.
     """
-    if config.api_port is None:
+    # The key-value store loads none of these modules.
+    if config.api_port is None and not hasattr(machine, "running_class"):
         return
-    from txraft.admin.http.service import host_names
-    from txraft.api.port import can_serve, listen
+    from txraft.api.port import Api, can_serve, listen
 
-    if can_serve(machine):
+    if config.api_port is None:
+        if can_serve(machine):
+            Api(host, machine, frozenset(), frozenset()).answer_standbys()
+    elif can_serve(machine):
+        from txraft.admin.http.service import host_names
+
         names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
         listen(host, machine, config.rpc_bind_ip, config.api_port, config.api_parts or (), names | {config.interface})
         host.ports[-1].key = "api_port"

@@ -1,0 +1,12 @@
+"""The first code with a further query, so it has a higher version."""
+
+from tests.support.tills import first
+from txraft import query
+
+
+class Till(first.Till):
+    version = 2
+
+    @query
+    def sum(self) -> int:
+        return self.total

@@ -1,0 +1,251 @@
+"""
+Tunnels: connections between two members, inside of Raft's links. A standby passes its clients' requests through one.
+
+A port for clients may only listen on 127.0.0.1, but the links always work and are authenticated. They have two
+drawbacks, which a tunnel hides:
+
+- Heartbeats wait behind whatever was sent before them. So a tunnel cuts long messages into pieces, and has only a few
+  of them on the way.
+- A link may lose a frame. Then the tunnel closes, as a TCP connection would. So each message arrives at most once, and
+  in order. Each end has a random number, and the two exchange them before the first message. So a late frame can't
+  reach a later tunnel.
+
+Frames are the payloads of `Report`s. They go only to servers with `Level.V0_5`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+from twisted.logger import Logger
+
+from txraft.core.levels import Level
+from txraft.core.messages import Report
+from txraft.node.local_server import LocalServer
+
+FRAME = b"\xd4"
+"""How the payload of a `Report` begins if it is a `_Frame`."""
+
+PIECE_BYTES = 64 << 10
+WINDOW = 4
+"""So many frames with messages may be on the way. Each has at most `PIECE_BYTES`, and at most `max_append_bytes`."""
+
+FULL_BYTES = 16 << 20
+"""A tunnel with so much that waits to be sent is full. Its users then begin nothing new."""
+
+TICK_S = 0.25
+"""How often each end sends a frame at least, and looks at the link."""
+
+_OVERHEAD_BYTES = 8
+
+_log = Logger()
+
+
+class _Frame(msgspec.Struct, array_like=True):
+    """
+    :ivar source: the number of the sender's end. `target` is that of the receiver's; 0 asks for a new one.
+    :ivar sent: how many frames with pieces the sender has sent, including this one. It has got `received` of them.
+    :ivar pieces: messages. If `is_cut`, the next piece continues the last one.
+    """
+
+    source: int
+    target: int
+    sent: int = 0
+    received: int = 0
+    pieces: list[bytes] = []
+    is_cut: bool = False
+    is_closed: bool = False
+
+
+_frames = msgspec.msgpack.Decoder(_Frame)
+
+
+class Tunnel:
+    """
+    One end of a tunnel. Its user sets the three callbacks.
+
+    :ivar on_message: gets each message of the other end. If it raises an exception, the tunnel closes.
+    :ivar on_tick: called every `TICK_S`.
+    :ivar on_closed: called once. Any message that was sent may or may not have arrived.
+    """
+
+    def __init__(self, server: LocalServer, peer_id: str, target: int = 0) -> None:
+        self.peer_id, self.source, self.target = peer_id, secrets.randbits(63) + 1, target
+        self.is_closed = False
+        self.on_message: Callable[[bytes], None] = lambda message: None
+        self.on_tick: Callable[[], None] = lambda: None
+        self.on_closed: Callable[[], None] = lambda: None
+        self._server = server
+        self._piece_bytes = min(PIECE_BYTES, server.settings.max_append_bytes)
+        self._outgoing: deque[memoryview] = deque()
+        self._incoming: list[_Frame] = []
+        self._begun: list[bytes] = []
+        self._outgoing_bytes = self._sent = self._confirmed = self._received = self._silent_ticks = 0
+        self._is_armed, self._owes_frame = False, True
+        self._next_tick = server.clock.callLater(TICK_S, self._tick)
+        self._arm()
+
+    @property
+    def has_space(self) -> bool:
+        """Whether the other end has answered, and the tunnel is neither closed nor full."""
+        return bool(self.target) and not self.is_closed and self._outgoing_bytes < FULL_BYTES
+
+    def send(self, message: bytes) -> None:
+        """Send a message of any length, at the end of this reactor turn or later."""
+        if not self.is_closed:
+            self._outgoing.append(memoryview(message))
+            self._outgoing_bytes += len(message)
+            self._arm()
+
+    def close(self) -> None:
+        """Close both ends. Messages that wait are lost."""
+        if self.is_closed:
+            return
+        self.is_closed, self._outgoing, self._begun = True, deque(), []
+        if self._next_tick.active():
+            self._next_tick.cancel()
+        _send(self._server, self.peer_id, _Frame(self.source, self.target, is_closed=True))
+        self.on_closed()
+
+    def receive(self, frame: _Frame) -> None:
+        """Keep a frame for the end of this turn, since the node is handling Raft's messages now."""
+        self._incoming.append(frame)
+        self._arm()
+
+    def _arm(self) -> None:
+        if not self._is_armed:
+            self._is_armed = True
+            self._server.clock.callLater(0, self._work)
+
+    def _work(self) -> None:
+        frames, self._incoming = self._incoming, []
+        with _log.failuresHandled("closing a tunnel after an unexpected error") as handling:
+            for frame in frames:
+                self._take(frame)
+        if handling is not None and handling.failed:
+            self.close()
+        self._is_armed = False
+        while self._outgoing and self.target and self._sent < self._confirmed + WINDOW:
+            self._sent += 1
+            self._send_frame(*self._next_pieces())
+        if self._owes_frame and not self.is_closed:
+            self._send_frame([], False)
+
+    def _take(self, frame: _Frame) -> None:
+        if self.is_closed or self.target not in (0, frame.source):
+            return
+        self.target, self._silent_ticks = frame.source, 0
+        self._confirmed = max(self._confirmed, frame.received)
+        if frame.is_closed or frame.sent > self._received + bool(frame.pieces):
+            self.close()
+        elif frame.sent > self._received:
+            self._received, self._owes_frame = frame.sent, True
+            for number, piece in enumerate(frame.pieces, 1):
+                self._begun.append(piece)
+                if number < len(frame.pieces) or not frame.is_cut:
+                    message, self._begun = b"".join(self._begun), []
+                    self.on_message(message)
+
+    def _next_pieces(self) -> tuple[list[bytes], bool]:
+        """Take out what fits one frame. Return it, and whether its last message is cut."""
+        pieces, space = [], self._piece_bytes
+        while self._outgoing and space > 0:
+            message = self._outgoing.popleft()
+            pieces.append(bytes(message[:space]))
+            self._outgoing_bytes -= len(pieces[-1])
+            if len(message) > space:
+                self._outgoing.appendleft(message[space:])
+                return pieces, True
+            space -= len(message) + _OVERHEAD_BYTES
+        return pieces, False
+
+    def _send_frame(self, pieces: list[bytes], is_cut: bool) -> None:
+        self._owes_frame = False
+        _send(self._server, self.peer_id, _Frame(self.source, self.target, self._sent, self._received, pieces, is_cut))
+
+    def _tick(self) -> None:
+        """A pause of this process counts as one tick."""
+        server = self._server
+        self._silent_ticks += 1
+        is_silent = (self._silent_ticks - 2) * TICK_S >= server.settings.forward_timeout / 1000
+        # A peer that stops closes its links, and its last frames may be here already.
+        if is_silent or not (self._incoming or _is_linked(server, self.peer_id)):
+            self.close()
+            return
+        self._next_tick, self._owes_frame = server.clock.callLater(TICK_S, self._tick), True
+        self._arm()
+        self.on_tick()
+
+
+def _is_linked(server: LocalServer, peer_id: str) -> bool:
+    return server.live_raft() is not None and server.transport.link_status(peer_id) == "connected"
+
+
+def _is_too_old(server: LocalServer, peer_id: str) -> bool:
+    known = server.transport.identities().get(peer_id)
+    return known is not None and known.level < Level.V0_5
+
+
+def _send(server: LocalServer, peer_id: str, frame: _Frame) -> None:
+    if server.live_raft() is not None and not _is_too_old(server, peer_id):
+        server.transport.send(peer_id, Report(FRAME + msgspec.msgpack.encode(frame)))
+        server.transport.flush()
+
+
+class Tunnels:
+    """
+    The tunnels of one server: at most one to each member, and one from each.
+
+    :ivar accept: gets each tunnel that another member opens. None: this server takes none.
+    """
+
+    def __init__(self, server: LocalServer) -> None:
+        self.accept: Callable[[Tunnel], object] | None = None
+        self._server = server
+        self._opened: dict[str, Tunnel] = {}
+        self._accepted: dict[str, Tunnel] = {}
+
+    def is_too_old(self, peer_id: str) -> bool:
+        """Return whether a member is known to run a release without tunnels."""
+        return _is_too_old(self._server, peer_id)
+
+    def open(self, peer_id: str) -> Tunnel:
+        """Return a new tunnel to a member. It replaces the last one."""
+        return _replace(self._opened, Tunnel(self._server, peer_id))
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """Take the payload of a `Report` if it is a tunnel's frame, and return whether it is one."""
+        if not payload.startswith(FRAME):
+            return False
+        try:
+            frame = _frames.decode(payload[1:])
+        except (ValueError, RecursionError, msgspec.DecodeError):
+            # The next frame shows the gap.
+            return True
+        opened, accepted = self._opened.get(sender), self._accepted.get(sender)
+        if opened is not None and opened.source == frame.target and not opened.is_closed:
+            opened.receive(frame)
+        elif accepted is not None and accepted.target == frame.source and not accepted.is_closed:
+            if frame.target in (0, accepted.source):
+                accepted.receive(frame)
+        elif not frame.is_closed:
+            self._meet(sender, frame)
+        return True
+
+    def _meet(self, sender: str, frame: _Frame) -> None:
+        """Accept a new tunnel, or tell the sender that this end doesn't exist."""
+        raft = self._server.raft
+        if frame.target or self.accept is None or raft is None or sender not in raft.membership.members:
+            _send(self._server, sender, _Frame(frame.target, frame.source, is_closed=True))
+        else:
+            self.accept(_replace(self._accepted, Tunnel(self._server, sender, frame.source)))
+
+
+def _replace(tunnels: dict[str, Tunnel], tunnel: Tunnel) -> Tunnel:
+    last, tunnels[tunnel.peer_id] = tunnels.get(tunnel.peer_id), tunnel
+    if last is not None:
+        last.close()
+    return tunnel
