@@ -159,7 +159,7 @@ class Passer:
         A switch may include the transfer of a snapshot, so a request waits as for any answer. Without a leader, it
         waits as long as at a follower. A server that stops must respond before it cuts its connections.
         """
-        settings, now = self._host.settings, self._host.reactor.seconds()
+        settings, now = self._host.settings, float(self._host.reactor.seconds())
         since, hopeful_at = exchange.waiting or (now, now)
         is_stopping = exchange.connection.factory.is_finishing
         if not is_stopping and self._host.without_leader() is None:
