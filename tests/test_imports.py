@@ -21,7 +21,8 @@ RULES = {
     "_proto": "",
     "util": "",
     "errors": "",
-    "fingerprint": "",
+    "fingerprint": "libraries",
+    "libraries": "",
     "core": "",
     "compat": "core seams",
     "reference": "config.reference",
@@ -73,8 +74,10 @@ RULES = {
     "node storage typed util",
     "server.check_config": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions "
     "storage typed",
+    "server.kept_source": "config.keys config.plugins core.log errors fingerprint interfaces libraries node seams "
+    "server.machine_files server.plan storage.files storage.writer typed util",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
-    "server.assembly": "admin api config errors frontend interfaces monitoring net node server storage",
+    "server.assembly": "admin api config errors fingerprint frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }

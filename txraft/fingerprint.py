@@ -14,6 +14,7 @@ The log stores fingerprints. A change of this algorithm makes every user's next 
 from __future__ import annotations
 
 import ast
+import contextlib
 import functools
 import gc
 import hashlib
@@ -23,18 +24,62 @@ import sys
 import threading
 import typing
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 import attrs
 
+from txraft.libraries import directory_of, locate, versions_of
+
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
 """Fields of syntax trees that only repeat the context, or how something was written."""
 _WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+_BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
+"""The fields of a statement that have further statements."""
 
 _parsing = threading.Lock()
+
+
+@attrs.frozen
+class Module:
+    """
+    A file of the user's, as it was read.
+
+    :ivar imports: each name that it may import, also for a migration. `from a.b import c` gives a, a.b and a.b.c.
+    """
+
+    name: str
+    path: str
+    is_package: bool
+    data: bytes = attrs.field(repr=False)
+    imports: frozenset[str] = frozenset()
+
+    @property
+    def spec(self) -> ModuleSpec:
+        """Where it is. The loader is None."""
+        spec = ModuleSpec(self.name, None, origin=self.path)
+        spec.has_location = True
+        spec.submodule_search_locations = [os.path.dirname(self.path)] if self.is_package else None
+        return spec
+
+
+@attrs.frozen
+class Recipe:
+    """
+    What a fingerprint is made from, beside the modules' bytes. See `fingerprint_of`.
+
+    :ivar title: the name of the class.
+    :ivar roots: the modules of the class, of its base classes and of its type arguments.
+    :ivar links: the user's module that each imported name has led to. Empty: it has led to somebody else's.
+    :ivar engines: see `with_libraries`.
+    """
+
+    title: str = ""
+    roots: tuple[str, ...] = ()
+    links: dict[str, str] = attrs.Factory(dict)
+    engines: tuple[tuple[str, str], ...] = ()
 
 
 @attrs.frozen
@@ -46,11 +91,14 @@ class Code:
     :ivar modules: a hash of each module, by name. Messages use them to say which module has changed.
     :ivar libraries: the version of each installed distribution that these modules import, by name. They count as code,
         too, but the fingerprint doesn't cover them.
+    :ivar files: the modules that the fingerprint was made from. The first one has the class.
     """
 
     fingerprint: str
     modules: dict[str, str] = attrs.field(eq=False)
     libraries: dict[str, str] = attrs.field(eq=False, factory=dict)
+    files: tuple[Module, ...] = attrs.field(eq=False, default=(), repr=False)
+    recipe: Recipe = attrs.field(eq=False, factory=Recipe, repr=False)
 
 
 def parse(source: str | bytes) -> ast.Module:
@@ -82,20 +130,62 @@ def code_of(machine: Any) -> Code | None:
     if not specs:
         return None
     project = _Project(specs[0])
-    texts = [each.__qualname__ for each in classes[:1]]
-    for spec in specs:
-        if project.has(spec):
-            project.add(spec)
-    # `add` appends the modules that it finds.
-    texts += [project.describe(spec) for spec in project.found]
-    return Code(_hash(" ".join(texts)), project.hashes)
+    code = project.code(classes[0].__qualname__, [spec for spec in specs if project.has(spec)])
+    return attrs.evolve(code, libraries=versions_of(_libraries_among(project.running_imports, specs[0])))
 
 
-def with_libraries(code: Code, libraries: typing.Iterable[tuple[str, str]]) -> Code:
+def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
     """Return code whose fingerprint also covers these libraries. Each is a name and a version."""
-    hashes = {name: _hash(version) for name, version in libraries}
+    recipe = attrs.evolve(code.recipe, engines=tuple(libraries))
+    hashes = {name: _hash(version) for name, version in recipe.engines}
     fingerprint = _hash(f"{code.fingerprint} {sorted(hashes.items())}")
-    return attrs.evolve(code, fingerprint=fingerprint, modules=code.modules | hashes)
+    return attrs.evolve(code, fingerprint=fingerprint, modules=code.modules | hashes, recipe=recipe)
+
+
+def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
+    """Return the fingerprint of a copy of modules, without running them. :raises KeyError: a module is missing."""
+    by_name = {each.name: each for each in modules}
+    roots = [by_name[name].spec for name in recipe.roots]
+    code = _CopiedProject(roots[0], recipe, by_name).code(recipe.title, roots)
+    return (with_libraries(code, recipe.engines) if recipe.engines else code).fingerprint
+
+
+def read_module(spec: ModuleSpec) -> Module:
+    """Return a module as it is on the disk now."""
+    source = _read(spec)
+    return _module(spec, source, _tree_of(source))
+
+
+def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
+    """Return whether a module is the user's, and not Python's or an installed library's. `root` has the machine."""
+    top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
+    if not spec.has_location or _is_platform(spec):
+        return False
+    directory = directory_of(spec)
+    if top == own or not _has_libraries(directory):
+        return True
+    if directory != directory_of(root):
+        return False
+    # The user's program is installed there, too.
+    owners = _distributions()
+    return top not in owners or bool({*owners[top]} & {*owners.get(own, ())})
+
+
+def with_packages(name: str) -> list[str]:
+    """Return a, a.b and a.b.c for a.b.c."""
+    return [name[:at] for at, letter in enumerate(f"{name}.") if letter == "."]
+
+
+def _libraries_among(names: Iterable[str], root: ModuleSpec) -> Iterator[ModuleSpec]:
+    """Yield the modules of libraries that these imports lead to."""
+    found = {}
+    for name in names:
+        if (top := name.partition(".")[0]) != "txraft" and top not in sys.stdlib_module_names:
+            # The last one counts, since several distributions may share a package.
+            spec = next(filter(None, map(locate, reversed(with_packages(name)))), None)
+            if spec is not None and spec.has_location:
+                found[spec.name] = spec
+    return (spec for spec in found.values() if not is_users(spec, root))
 
 
 def _classes_in(machine: Any) -> Iterator[type]:
@@ -130,13 +220,35 @@ class _Project:
     The user's modules that a machine is made of.
 
     :ivar found: in the order of their first import.
+    :ivar running_imports: the names that they import, except for migrations and for type checkers.
     """
 
     def __init__(self, root: ModuleSpec) -> None:
         self.found: list[ModuleSpec] = []
         self.hashes: dict[str, str] = {}
+        self.running_imports: set[str] = set()
         self._root = root
         self._numbers: dict[str | None, int] = {}
+        self._files: list[Module] = []
+        self._links: dict[str, str] = {}
+
+    def code(self, title: str, roots: Sequence[ModuleSpec]) -> Code:
+        """Return the code of the class of this name, which is made of these modules and of what they import."""
+        names = tuple(self.found[number].name for number in dict.fromkeys(map(self.add, roots)))
+        # `add` appends the modules that it finds.
+        texts = [title, *(self.describe(spec) for spec in self.found)]
+        recipe = Recipe(title, names, dict(sorted(self._links.items())))
+        return Code(_hash(" ".join(texts)), self.hashes, files=tuple(self._files), recipe=recipe)
+
+    def find(self, name: str) -> ModuleSpec | None:
+        """See `_find`."""
+        if (spec := _find(name)) is not None:
+            self._links.setdefault(name, "")
+        return spec
+
+    def read(self, spec: ModuleSpec) -> bytes:
+        """Return the bytes of a module."""
+        return _read(spec)
 
     def add(self, spec: ModuleSpec) -> int:
         """Return the number of a module. It stands for the module's name."""
@@ -147,29 +259,18 @@ class _Project:
 
     def has(self, spec: ModuleSpec) -> bool:
         """Return whether a module is the user's, and not Python's or an installed library's."""
-        top, own = spec.name.partition(".")[0], self._root.name.partition(".")[0]
-        if not spec.has_location or _is_platform(spec):
-            return False
-        directory = _directory_of(spec)
-        if top == own or not _has_libraries(directory):
-            return True
-        if directory != _directory_of(self._root):
-            return False
-        # The user's program is installed there, too.
-        owners = _distributions()
-        return top not in owners or bool({*owners[top]} & {*owners.get(own, ())})
+        return is_users(spec, self._root)
 
     def describe(self, spec: ModuleSpec) -> str:
         """Return the hash of a module, and the numbers of those that it imports."""
-        source = _read(spec)
-        try:
-            with warnings.catch_warnings(action="ignore"):
-                tree = parse(source)
-        except (SyntaxError, ValueError):
-            # A compiled module, or one for another Python that is never imported.
+        source = self.read(spec)
+        tree = _tree_of(source)
+        self._files.append(_module(spec, source, tree))
+        if tree is None:
             self.hashes[spec.name] = _hash(source)
             return self.hashes[spec.name]
         _prune(tree)
+        self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
         imports = [self._rename(node, spec) for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
         self.hashes[spec.name] = _hash(_text_of(tree))
         return f"{self.hashes[spec.name]}{[number for numbers in imports for number in numbers]}"
@@ -185,16 +286,78 @@ class _Project:
         for alias in node.names:
             if not package and not alias.asname:
                 # `import a.b.c` also gives access to what `a` and `a.b` define.
-                parents = [_find(alias.name[:at]) for at, letter in enumerate(alias.name) if letter == "."]
-                numbers += [self.add(each) for each in parents if each is not None and self.has(each)]
-            module = _find(f"{package}.{alias.name}" if package else alias.name)
-            spec = module or _find(package)
+                parents = [(name, self.find(name)) for name in with_packages(alias.name)[:-1]]
+                numbers += [self._link(name, each) for name, each in parents if each is not None and self.has(each)]
+            name = f"{package}.{alias.name}" if package else alias.name
+            module = self.find(name)
+            spec = module or self.find(package)
             if spec is not None and self.has(spec):
-                numbers.append(self.add(spec))
+                numbers.append(self._link(name if module else package, spec))
                 alias.asname, alias.name = _bound_by(alias), "" if module else alias.name
                 if isinstance(node, ast.ImportFrom):
                     node.module, node.level = None, 0
         return numbers
+
+    def _link(self, name: str, spec: ModuleSpec) -> int:
+        number = self.add(spec)
+        self._links[name] = self.found[number].name
+        return number
+
+
+class _CopiedProject(_Project):
+    """The same for a copy. Its imports lead where they led when the copy was made."""
+
+    def __init__(self, root: ModuleSpec, recipe: Recipe, modules: dict[str, Module]) -> None:
+        super().__init__(root)
+        self._recipe, self._modules = recipe, modules
+
+    def find(self, name: str) -> ModuleSpec | None:
+        if (target := self._recipe.links.get(name)) is None:
+            return None
+        return self._modules[target].spec if target else ModuleSpec(name, None)
+
+    def read(self, spec: ModuleSpec) -> bytes:
+        return self._modules[spec.name].data
+
+    def has(self, spec: ModuleSpec) -> bool:
+        return spec.has_location
+
+
+def _tree_of(source: bytes) -> ast.Module | None:
+    """None: a compiled module, or one for another Python that is never imported."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            return parse(source)
+    except (SyntaxError, ValueError):
+        return None
+
+
+def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
+    names = _imports_in(tree, spec, for_checkers=True) if tree else ()
+    imports = frozenset(each for name in names for each in with_packages(name))
+    is_package = spec.submodule_search_locations is not None
+    return Module(spec.name, os.path.abspath(spec.origin or ""), is_package, source, imports)
+
+
+def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> Iterator[str]:
+    """Yield the full names that a module imports, also in functions. They may be attributes of modules."""
+    stack: list[Any] = [node for node in tree.body if not _is_main(node)]
+    while stack:
+        node = stack.pop()
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            with contextlib.suppress(ImportError):
+                package = importlib.util.resolve_name("." * node.level + (node.module or ""), importer.parent)
+                yield from (f"{package}.{alias.name}" for alias in node.names)
+        elif not for_checkers and _is_for_checkers(node):
+            stack += node.orelse
+        else:
+            stack += [each for field in _BLOCKS for each in getattr(node, field, ())]
+
+
+def _is_for_checkers(node: ast.AST) -> bool:
+    return isinstance(node, ast.If) and getattr(node.test, "id", getattr(node.test, "attr", "")) == "TYPE_CHECKING"
 
 
 def _find(name: str) -> ModuleSpec | None:
@@ -218,12 +381,6 @@ def _read(spec: ModuleSpec) -> bytes:
         return bytes(typing.cast(Any, spec.loader).get_data(spec.origin))
     except OSError:
         return b""
-
-
-def _directory_of(spec: ModuleSpec) -> str:
-    """Return the item of `sys.path` that has a module."""
-    steps = spec.name.count(".") + 1 + (spec.submodule_search_locations is not None)
-    return os.path.abspath(os.path.join(spec.origin or "", *[os.pardir] * steps))
 
 
 @functools.cache

@@ -27,6 +27,7 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
 from txraft.errors import CannotStart, ConfigError
+from txraft.fingerprint import code_of
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.monitoring.monitor import Monitor
@@ -126,7 +127,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (http_port, "http_server_port"),
         *((port, key) for port, _, key in manholes),
         *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
-        (MachineFiles(files, config.data_dir, node, reactor) if (files := files_of(machine)) else node, "data_dir"),
+        *((service, "data_dir") for service in _node_services(plan, machine, node, reactor)),
         (DeathWatch(node, config.data_dir), "data_dir"),
         (Monitor(operations.health, operations.history, reactor), "data_dir"),
         (FileCheck(reactor, node), "data_dir"),
@@ -139,6 +140,19 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
+
+
+def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any) -> list[Service]:
+    """Return the node, with the services for its machine's files and source."""
+    files = files_of(machine)
+    service = MachineFiles(files, plan.config.data_dir, node, reactor) if files else node
+    if not (getattr(machine, "code", None) or code_of(type(machine))):
+        return [service]
+    # Imported only if needed: txraft's own machines have no source to keep.
+    from txraft.server.kept_source.service import around_node
+
+    before, after = around_node(plan, machine, node, reactor)
+    return [*before, service, *after]
 
 
 def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:

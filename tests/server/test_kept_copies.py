@@ -1,0 +1,179 @@
+"""The folder with the copies of the user's source, and the imports of a running server."""
+
+import importlib
+import os
+import py_compile
+import stat
+import sys
+import traceback
+
+import pytest
+from twisted.logger import capturedLogs, formatEvent
+
+from tests.support.projects import bank, in_asyncio, outcome
+from txraft.errors import CannotStart, NoSpace
+from txraft.fingerprint import code_of
+from txraft.server.kept_source import copies
+from txraft.server.kept_source.collecting import collect
+from txraft.server.kept_source.late_imports import LateImports
+from txraft.storage.files import FileSystem, Syncs
+from txraft.typed.plugin import TypedPlugin
+
+LATE = bank("import rules\nself.total += rules.fee()")
+
+
+async def start_and_stop(project, files):
+    """Return the fingerprint."""
+    machine = project.load("shop.bank:Bank", files)
+    async with project.serving(machine) as server:
+        server.node.kept_code.keep_only = lambda fingerprints: None
+        await server.call(machine.read)
+    return code_of(machine).fingerprint
+
+
+@in_asyncio
+async def test_a_copy_is_private_and_has_the_bytes_that_were_fingerprinted(project):
+    files = {"shop/__init__.py": "import unseen", "unseen.py": "", "shop/bank.py": LATE, "rules.py": "A = 1"}
+    machine = project.load("shop.bank:Bank", files | {"other.py": ""})
+    code_of(machine)
+    project.write({"rules.py": "A = 2"})
+    async with project.serving(machine):
+        [path] = (project.data_dir / "kept-source").iterdir()
+    assert [stat.S_IMODE(each.stat().st_mode) for each in (path.parent, path)] == [0o700, 0o600]
+    assert copies.read(path)[1] == {
+        "shop": b"import unseen",
+        "unseen": b"",
+        "shop.bank": LATE.encode(),
+        "rules": b"A = 1",
+    }
+
+
+class Recording(FileSystem):
+    def __init__(self):
+        self.calls = []
+
+    def fsync(self, handle):
+        self.calls.append("sync file")
+
+    def rename(self, old_path, new_path):
+        self.calls.append("rename")
+        super().rename(old_path, new_path)
+
+    def fsync_directory(self, path):
+        self.calls.append(f"sync {os.path.basename(path)}")
+
+
+def test_a_copy_is_synced_before_it_gets_its_name(tmp_path):
+    files = Recording()
+    copies.Folder(tmp_path, Syncs(files, True)).store(b"a", frozenset("f"), [])
+    assert files.calls[-4:] == ["sync file", "rename", "sync kept-source", f"sync {tmp_path.name}"]
+
+
+def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
+    folder = copies.Folder(tmp_path, Syncs(FileSystem(), False))
+    known = [old] = folder.store(b"old", frozenset("o"), [])
+    for _ in range(3):
+        known = folder.store(b"same", frozenset("n"), known)
+    assert len(os.listdir(folder.path)) == 2
+    for start in range(20):
+        known = folder.store(b"built at %d" % start, frozenset("n"), known)
+    assert len(os.listdir(folder.path)) == len(known) == 1 + copies.MAX_ALIKE
+    assert os.path.exists(old.path)
+    assert copies.superfluous(known, "no") == known[1:-2]
+    assert folder.store(b"old", frozenset("o"), known)[0].number > max(copy.number for copy in known)
+
+
+@in_asyncio
+async def test_only_the_copies_of_needed_codes_and_of_this_start_stay(project):
+    first = await start_and_stop(project, {"shop/bank.py": bank("pass")})
+    second = await start_and_stop(project, {"shop/bank.py": bank("self.total = 1")})
+    (project.data_dir / "kept-source" / "scratch-1" / "shop").mkdir(parents=True)
+    machine = project.load("shop.bank:Bank", {"shop/bank.py": bank()})
+    async with project.serving(machine) as server:
+        kept = server.node.kept_code
+        assert kept.has(first) and kept.has(second)
+        kept.keep_only([second])
+        assert [*map(kept.has, (first, second, code_of(machine).fingerprint))] == [False, True, True]
+    assert [name[:8] for name in project.kept()] == ["00000002", "00000003"]
+
+
+@in_asyncio
+async def test_a_start_that_is_refused_changes_no_copy(project):
+    await start_and_stop(project, {"shop/bank.py": bank()})
+    before = project.kept()
+    other = project.load("shop.bank:Till", {"shop/bank.py": bank().replace("Bank", "Till")})
+    with pytest.raises(CannotStart):
+        async with project.serving(other):
+            pass
+    assert project.kept() == before
+
+
+@in_asyncio
+async def test_a_damaged_copy_is_written_again(project):
+    await start_and_stop(project, {"shop/bank.py": bank()})
+    path = project.data_dir / "kept-source" / project.kept()[0]
+    data = path.read_bytes()
+    path.write_bytes(data.replace(b"amount", b"amoumt"))
+    await start_and_stop(project, {})
+    assert [each.read_bytes() for each in path.parent.iterdir()] == [data]
+
+
+@in_asyncio
+async def test_a_full_disk_is_a_warning_and_the_copy_is_stored_later(project, monkeypatch):
+    def pwrite(files, handle, offset, data, real=FileSystem.pwrite):
+        if "kept-source" in handle.path:
+            raise NoSpace("no space")
+        real(files, handle, offset, data)
+
+    machine = project.load("bank:Bank", {"bank.py": bank()})
+    with monkeypatch.context() as full, capturedLogs() as events:
+        full.setattr(FileSystem, "pwrite", pwrite)
+        async with project.serving(machine) as server:
+            kept = server.node.kept_code
+            assert await server.call(machine.add, 1) == 1
+            assert "the copy of this code can't be stored: no space" in " ".join(map(formatEvent, events))
+            assert not kept.has(code_of(machine).fingerprint) and project.kept() == []
+            full.undo()
+            kept._check()
+            await outcome(kept._disk.run(lambda: None))
+            assert kept.has(code_of(machine).fingerprint) and len(project.kept()) == 1
+
+
+@in_asyncio
+async def test_a_late_import_gets_the_bytes_of_the_start(project):
+    optional = "try:\n    import discounts\nexcept ImportError:\n    import rules\n    self.total += rules.fee()"
+    machine = project.load("bank:Bank", {"bank.py": bank(optional), "rules.py": "def fee(): return 1"})
+    async with project.serving(machine) as server:
+        assert "rules" not in sys.modules
+        project.write({"rules.py": "def fee(): return 2", "discounts.py": ""})
+        py_compile.compile(project.directory / "rules.py")
+        assert await server.call(machine.add, 0) == 1
+    project.forget()
+    assert importlib.import_module("rules").fee() == 2
+
+
+@pytest.fixture
+def replaced(project):
+    """The module `rules` was replaced after the start, by one of the same size."""
+    machine = project.load("bank:Bank", {"bank.py": LATE, "rules.py": "def fee(): return 1 // 0"})
+    finder = LateImports(collect(TypedPlugin(machine), [code_of(machine)], {})[1])
+    finder.startService()
+    project.write({"rules.py": "def fee(): return 2 // 1"})
+    yield
+    finder.stopService()
+
+
+@pytest.mark.usefixtures("replaced")
+def test_a_traceback_shows_the_lines_that_ran_and_a_reload_gets_the_new_ones(monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    rules = importlib.import_module("rules")
+    with pytest.raises(ZeroDivisionError) as caught:
+        rules.fee()
+    assert "return 1 // 0" in "".join(traceback.format_exception(caught.value))
+    assert importlib.reload(rules).fee() == 2
+
+
+@pytest.mark.usefixtures("replaced")
+def test_a_program_that_imports_its_machine_anew_gets_the_new_files():
+    importlib.reload(sys.modules["bank"])
+    assert importlib.import_module("rules").fee() == 2

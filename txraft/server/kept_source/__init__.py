@@ -1,0 +1,12 @@
+"""
+The copies of the user's source in a data directory, and the fresh interpreters that run them.
+
+A restarted server may lack the code that its log needs. `txraft.node.deployments.kept_code` says what it needs.
+
+- `collecting` reads the user's modules at the start. `late_imports` serves these bytes to the server's own imports.
+- `copies` has the format and the folder.
+- `service` is the node's `IKeptCode`. It starts a `process`, and they talk as `channel` says.
+- `child` is the program of that process. `shadowing` makes it import the copy, and none of today's files.
+
+A copy never runs in the server's own process, nor in `raftctl`.
+"""

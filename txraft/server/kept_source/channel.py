@@ -1,0 +1,95 @@
+"""
+What a server and its child say to each other, over a pair of sockets. The child asks for each piece, so neither
+has more than one in memory.
+
+The server begins with `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
+piece of each of the three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
+"""
+
+from __future__ import annotations
+
+import enum
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from txraft.core.log import EntryKind, EntryRun
+from txraft.node.deployments.kept_code import Replay
+
+PIECE_BYTES = 256 << 10
+STEP = 16
+"""A child applies at most so many entries between two signs of life."""
+
+_HEAD = struct.Struct("!BQ")
+_ENTRY_BYTES = 64
+"""What an entry counts for in a piece, beside its command."""
+
+_Run = tuple[int, int, EntryKind, int, list[bytes], int]
+
+
+class Kind(enum.IntEnum):
+    """Of a frame. `ALIVE` has what the child is doing, and `FAILED` why it gives up."""
+
+    JOB = 1
+    NEXT = 2
+    SESSIONS = 3
+    CHUNK = 4
+    RUNS = 5
+    END = 6
+    ALIVE = 7
+    FAILED = 8
+
+
+class Job(msgspec.Struct):
+    """:ivar order: None: only make the machine."""
+
+    fingerprint: str
+    order: Replay | None
+
+
+def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
+    """Send a frame. :raises OSError:"""
+    connection.sendall(_HEAD.pack(kind, len(data)))
+    rest = memoryview(data)
+    while rest:
+        # Unlike that of `sendall`, the timeout begins again with each step.
+        rest = rest[connection.send(rest) :]
+
+
+def receive(connection: socket.socket) -> tuple[Kind, bytes]:
+    """Return the next frame. :raises OSError: also if the other side has gone."""
+    kind, length = _HEAD.unpack(_exactly(connection, _HEAD.size))
+    return Kind(kind), _exactly(connection, length)
+
+
+def _exactly(connection: socket.socket, length: int) -> bytes:
+    pieces = []
+    while length:
+        pieces.append(connection.recv(min(length, 1 << 20)))
+        if not pieces[-1]:
+            raise ConnectionResetError
+        length -= len(pieces[-1])
+    return b"".join(pieces)
+
+
+def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
+    """Yield pieces of about `PIECE_BYTES`, in which no run has more than `STEP` entries."""
+    piece: list[_Run] = []
+    size = 0
+    for run in runs:
+        for at in range(0, len(run.commands), STEP):
+            commands = run.commands[at : at + STEP]
+            piece.append((run.first_index + at, run.term, run.kind, run.time_ms, commands, run.elapsed_ms))
+            size += sum(map(len, commands)) + _ENTRY_BYTES * len(commands)
+            if size >= PIECE_BYTES:
+                yield msgspec.msgpack.encode(piece)
+                piece, size = [], 0
+    if piece:
+        yield msgspec.msgpack.encode(piece)
+
+
+def decode_runs(piece: bytes) -> list[EntryRun]:
+    """Return the runs in a piece."""
+    return [EntryRun(*fields) for fields in msgspec.msgpack.decode(piece, type=list[_Run])]

@@ -1,0 +1,202 @@
+"""The program of a fresh interpreter that runs a copy. `process` starts it, and `channel` says what they exchange."""
+
+from __future__ import annotations
+
+import contextlib
+import decimal
+import importlib
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from typing import Any, NoReturn
+
+import msgspec
+
+from txraft.config.plugins import plugin_of
+from txraft.core.log import EntryRun
+from txraft.errors import ChildFailed, TxraftError
+from txraft.fingerprint import fingerprint_of
+from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
+from txraft.node.deployments.kept_code import Replay, replay
+from txraft.server.kept_source import channel, copies
+from txraft.server.kept_source.channel import Job, Kind
+from txraft.server.kept_source.collecting import codes_of
+from txraft.server.kept_source.copies import Manifest, Reference
+from txraft.server.kept_source.shadowing import Shadow
+from txraft.server.machine_files import files_of
+
+_ALIVE_S = 0.02
+"""The least time between two signs of life."""
+_ORPHAN_S = 0.2
+_PR_SET_PDEATHSIG = 1
+_MAX_REASON_CHARACTERS = 1000
+
+
+def main() -> NoReturn:
+    """Do the server's job, and exit."""
+    descriptor, parent, copy, scratch = sys.argv[1:5]
+    del sys.argv[1:]
+    _die_with(int(parent))
+    # Signals for the server may reach its child, too. The server decides what becomes of the child.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    # Nobody reads what the user's code prints, so it would fill the pipe.
+    os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
+    os.set_inheritable(int(descriptor), False)
+    child = _Child(socket.socket(fileno=int(descriptor)), copy, scratch)
+    try:
+        child.work()
+    except BaseException as error:
+        child.give_up(child.explain(error), type(error).__name__)
+    # Threads and `atexit` functions of the user's must not keep it.
+    os._exit(0)
+
+
+def _die_with(parent: int) -> None:
+    """End this process when the server does, also in a command that never ends."""
+    with contextlib.suppress(ImportError, AttributeError, OSError):
+        import ctypes
+
+        # Only Linux has this. Unlike a thread, it works while a function in C holds the interpreter.
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_ORPHAN_S)
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+class _Child:
+    def __init__(self, connection: socket.socket, copy: str, scratch: str) -> None:
+        self._connection, self._copy, self._scratch = connection, copy, scratch
+        self._doing = ""
+        self._alive_at = 0.0
+        # The user's code may import in threads of its own.
+        self._sending = threading.RLock()
+
+    def work(self) -> None:
+        job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
+        self._begin("it was checked")
+        manifest = self._unpack(job.fingerprint)
+        self._begin("it was imported")
+        Shadow(manifest, self._scratch, self._alive, self.give_up).install()
+        machine = self._make(manifest, job.fingerprint)
+        if job.order is not None:
+            self._replay(machine, job.order)
+        self._send(Kind.END)
+
+    def _unpack(self, fingerprint: str) -> Manifest:
+        """Write the copy's files, if they have this fingerprint. Nothing of them has run yet."""
+        manifest, contents = copies.read(self._copy)
+        if manifest.machine is None:
+            raise ChildFailed(manifest.obstacle)
+        paths = {name: os.path.join(self._scratch, path) for name, path in manifest.files.items()}
+        modules = [copies.module_at(name, paths[name], data) for name, data in contents.items()]
+        for expected, recipe in manifest.codes.items():
+            if (found := fingerprint_of(recipe, modules)) != expected:
+                raise ChildFailed(f"its files have been changed: their fingerprint is {found}, and not {expected}")
+            self._alive()
+        if fingerprint not in manifest.codes:
+            raise ChildFailed("it has been replaced by a copy of other code")
+        os.mkdir(self._scratch, 0o700)
+        for module in modules:
+            os.makedirs(os.path.dirname(module.path), exist_ok=True)
+            with open(module.path, "wb") as file:
+                file.write(module.data)
+        return manifest
+
+    def _make(self, manifest: Manifest, fingerprint: str) -> IStateMachine:
+        assert manifest.machine is not None
+        plugin = plugin_of(_resolve(manifest.machine), manifest.machine.attribute)
+        precision, rounding, traps = manifest.decimals
+        context = decimal.getcontext()
+        context.prec, context.rounding = precision, rounding
+        context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
+        machine: IStateMachine = plugin.build(manifest.options)
+        if fingerprint not in [code.fingerprint for code in codes_of(plugin, machine)]:
+            engines = " and ".join(" ".join(each) for each in manifest.codes[fingerprint].engines)
+            raise ChildFailed(
+                f"it has another fingerprint on this host now; it ran with {engines}, so install that again"
+                if engines
+                else "it has another fingerprint on this host now, because its imports lead to other modules"
+            )
+        if (files := files_of(machine)) is not None:
+            files.keep_in(os.path.dirname(os.path.dirname(self._copy)))
+        return machine
+
+    def _replay(self, machine: Any, order: Replay) -> None:
+        self._begin("it read the snapshot")
+        sessions, chunks = self._pieces(), self._pieces()
+        state = replay(machine, order, sessions, chunks, self._runs(), self._alive)
+        self._begin("it wrote the snapshot")
+        for chunk in state.sessions.chunks():
+            self._send(Kind.SESSIONS, chunk)
+        for chunk in _chunks_of(machine):
+            self._send(Kind.CHUNK, chunk)
+
+    def _pieces(self) -> Iterator[bytes]:
+        while True:
+            self._send(Kind.NEXT)
+            kind, data = channel.receive(self._connection)
+            if kind is Kind.END:
+                return
+            yield data
+
+    def _runs(self) -> Iterator[EntryRun]:
+        for piece in self._pieces():
+            runs = channel.decode_runs(piece)
+            self._begin(f"it applied entry {runs[0].first_index} or a later one")
+            for run in runs:
+                self._doing = f"it applied entry {run.first_index} or a later one"
+                yield run
+
+    def _begin(self, doing: str) -> None:
+        self._doing, self._alive_at = doing, 0.0
+        self._alive()
+
+    def _alive(self) -> None:
+        if time.monotonic() >= self._alive_at:
+            self._alive_at = time.monotonic() + _ALIVE_S
+            self._send(Kind.ALIVE, self._doing.encode())
+
+    def _send(self, kind: Kind, data: bytes = b"") -> None:
+        with self._sending:
+            channel.send(self._connection, kind, data)
+
+    def explain(self, error: BaseException) -> str:
+        """Return a sentence for an operator."""
+        if not isinstance(error, TxraftError):
+            return f"it raised {type(error).__name__} while {self._doing}: {error}"
+        cause = error.__cause__
+        return f"{error}: {cause}" if cause is not None and str(cause) not in str(error) else str(error)
+
+    def give_up(self, why: str, raised: str = "") -> NoReturn:
+        """Tell the server why, and exit. No `except` in the user's code can prevent that."""
+        why = " ".join(why.replace(self._scratch + os.sep, "").split())[:_MAX_REASON_CHARACTERS]
+        try:
+            self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))
+        finally:
+            os._exit(1)
+
+
+def _resolve(reference: Reference) -> Any:
+    found = attrgetter(reference.attribute)(importlib.import_module(reference.module))
+    if reference.arguments:
+        return found[tuple(map(_resolve, reference.arguments))]
+    return found() if reference.is_called else found
+
+
+def _chunks_of(machine: Any) -> Iterable[bytes]:
+    chunks: Iterable[bytes]
+    if ISnapshotImage.providedBy(machine):
+        chunks = machine.image()
+    else:
+        chunks = machine.chunks() if IStreamedSnapshot.providedBy(machine) else machine.snapshot()
+    return chunks

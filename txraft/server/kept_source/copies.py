@@ -1,0 +1,207 @@
+"""
+The folder `kept-source` of a data directory. Each copy is one zip file, so one rename makes it count.
+
+A file's name has a number, which grows with each start, and a hash of its content. It has the user's modules under
+their import paths, and `txraft.json`, which is a `Manifest`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import json
+import os
+import re
+import shutil
+import zipfile
+from collections.abc import Collection, Iterable, Sequence
+
+import attrs
+import msgspec
+
+from txraft.errors import StorageError
+from txraft.fingerprint import Module, Recipe
+from txraft.storage.files import Syncs, closing_handle, make_directory
+
+FOLDER = "kept-source"
+SCRATCH = "scratch-"
+"""Begins the name of a file that is being written, and of a directory into which a child has unpacked a copy."""
+
+FORMAT = 1
+MAX_ALIKE = 4
+"""So many copies may have the same fingerprints. A program that crashes in a loop may rewrite a file at each start."""
+
+_MANIFEST = "txraft.json"
+_NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
+
+
+class Reference(msgspec.Struct, frozen=True):
+    """How to import a class or a plugin. `is_called`: the attribute is the plugin's class."""
+
+    module: str
+    attribute: str
+    arguments: tuple[Reference, ...] = ()
+    is_called: bool = False
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """
+    What a copy has, and how its server has made the machine.
+
+    :ivar codes: by fingerprint: that of the class, and those of its old classes.
+    :ivar machine: None if no other process can make it. `obstacle` then says why, and the copy has no modules.
+    :ivar options: the plugin's keys.
+    :ivar decimals: the precision, the rounding and the traps of `decimal`, which a program may set before it serves.
+    :ivar files: the path in the zip file of each module.
+    :ivar home: the name and the original path of the machine's module.
+    :ivar absent: names in import statements that were no modules.
+    """
+
+    format: int
+    codes: dict[str, Recipe]
+    machine: Reference | None
+    obstacle: str
+    options: dict[str, str]
+    decimals: tuple[int, str, list[str]]
+    files: dict[str, str]
+    home: tuple[str, str]
+    absent: list[str]
+
+
+@attrs.frozen
+class Copy:
+    """A file in the folder."""
+
+    path: str
+    number: int
+    digest: str
+    fingerprints: frozenset[str]
+
+
+def path_in_copy(module: Module) -> str:
+    """Return the relative path from which a module can be imported."""
+    _, dot, suffix = os.path.basename(module.path).partition(".")
+    return f"{module.name.replace('.', '/')}{'/__init__' if module.is_package else ''}{dot}{suffix}"
+
+
+def module_at(name: str, path: str, data: bytes = b"") -> Module:
+    """Return the module in a file."""
+    return Module(name, path, os.path.basename(path).startswith("__init__."), data)
+
+
+def pack(manifest: Manifest, modules: Iterable[Module]) -> bytes:
+    """Return the file of a copy. The same source gives the same bytes."""
+    contents = {_MANIFEST: json.dumps(msgspec.to_builtins(manifest), indent=1).encode()}
+    contents |= {manifest.files[each.name]: each.data for each in modules if each.name in manifest.files}
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name, data in sorted(contents.items()):
+            archive.writestr(zipfile.ZipInfo(name), data)
+    return buffer.getvalue()
+
+
+def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
+    """Return the manifest of a copy, and the bytes of each module. :raises StorageError: it can't be used."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            fields = json.loads(archive.read(_MANIFEST))
+            if fields["format"] != FORMAT:
+                raise ValueError(f"it has format {fields['format']}, and this txraft reads format {FORMAT}")
+            manifest = msgspec.convert(fields, Manifest)
+            if any(os.path.isabs(each) or os.pardir in each.split("/") for each in manifest.files.values()):
+                raise ValueError("it names a file outside of itself")
+            return manifest, {name: archive.read(each) for name, each in manifest.files.items()}
+    except Exception as error:
+        # zipfile has many kinds of errors for a damaged file.
+        raise StorageError(f"{path} can't be read: {error}") from error
+
+
+def superfluous(copies: Sequence[Copy], fingerprints: Collection[str]) -> list[Copy]:
+    """Return the copies that aren't needed for these codes. For each code, the first and the last copy stay."""
+    needed = []
+    for fingerprint in fingerprints:
+        having = [copy for copy in copies if fingerprint in copy.fingerprints]
+        needed += having[:1] + having[-1:]
+    return [copy for copy in copies if copy not in needed]
+
+
+class Folder:
+    """The copies on the disk. All methods block. Only the process that has locked the data directory may change it."""
+
+    def __init__(self, data_dir: str, syncs: Syncs) -> None:
+        self.path = os.path.join(os.path.abspath(data_dir), FOLDER)
+        self._syncs, self._files = syncs, syncs.files
+
+    def load(self) -> tuple[list[Copy], list[str]]:
+        """Return the copies, newest first, and why others can't be read."""
+        copies, problems = [], []
+        for name, number, digest in self._names():
+            path = os.path.join(self.path, name)
+            try:
+                copies.append(Copy(path, number, digest, frozenset(read(path)[0].codes)))
+            except StorageError as error:
+                problems.append(str(error))
+        return copies, problems
+
+    def store(self, data: bytes, fingerprints: frozenset[str], copies: Sequence[Copy]) -> list[Copy]:
+        """
+        Make a copy durable as the newest one. Return all copies, beginning with the one that has these codes.
+
+        :param copies: those that are intact.
+        :raises StorageError: nothing was added.
+        """
+        digest = hashlib.sha256(data).hexdigest()[:16]
+        alike = [copy for copy in copies if copy.fingerprints == fingerprints]
+        same = next((copy for copy in alike if copy.digest == digest), None)
+        if same is None and len(alike) >= MAX_ALIKE:
+            return [alike[0], *(copy for copy in copies if copy is not alike[0])]
+        number = max((number for _, number, _ in self._names()), default=0)
+        number += same is None or same.number != number
+        made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, fingerprints)
+        try:
+            make_directory(self._files, self._syncs, self.path)
+            self._files.rename(same.path if same else self._write(data), made.path)
+        except FileNotFoundError as error:
+            raise StorageError(f"{error.filename} was deleted") from None
+        # Also for a copy that was there: the last start may have crashed before these syncs.
+        self._syncs.directory_of(made.path)
+        self._syncs.directory_of(self.path)
+        # A damaged file of this content is now replaced.
+        self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
+        return [made, *(copy for copy in copies if copy.digest != digest)]
+
+    def _write(self, data: bytes) -> str:
+        path = os.path.join(self.path, f"{SCRATCH}new")
+        self._files.unlink(path)
+        try:
+            with closing_handle(self._files, self._files.create(path)) as handle:
+                self._files.pwrite(handle, 0, data)
+                self._syncs.file(handle)
+        except StorageError:
+            self.delete([path])
+            raise
+        return path
+
+    def delete(self, paths: Iterable[str]) -> None:
+        """Delete files. One that stays only takes space, and the next start finds it again."""
+        for path in paths:
+            with contextlib.suppress(StorageError):
+                self._files.unlink(path)
+
+    def tidy(self) -> None:
+        """Delete what a crash has left."""
+        for path in [os.path.join(self.path, name) for name in self._listing() if name.startswith(SCRATCH)]:
+            shutil.rmtree(path, ignore_errors=True)
+            self.delete([path])
+
+    def _names(self) -> list[tuple[str, int, str]]:
+        """Return name, number and digest of each file, newest first."""
+        found = [(each[0], int(each[1]), each[2]) for each in map(_NAME.fullmatch, self._listing()) if each]
+        return sorted(found, key=lambda each: -each[1])
+
+    def _listing(self) -> list[str]:
+        try:
+            return self._files.list_directory(self.path)
+        except (FileNotFoundError, StorageError):
+            return []

@@ -1,0 +1,172 @@
+"""
+The server's side of a child that runs a copy.
+
+Each child has a thread, which starts it and does all the waiting. So this needs nothing of the reactor that an embedded
+server lacks, such as a handler of SIGCHLD.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from typing import Any, cast
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from txraft.errors import ChildFailed
+from txraft.server.kept_source import channel
+from txraft.server.kept_source.channel import Job, Kind
+from txraft.server.kept_source.copies import SCRATCH
+from txraft.storage.writer import WriterThread
+
+STARTING_S = 30.0
+"""How long Python may take to start and to import txraft. It can't report meanwhile."""
+
+_EXIT_S = 1.0
+_PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from txraft.server.kept_source.child import main; main()"
+
+
+def interpreter() -> str:
+    """
+    Return the program of this Python. Under uWSGI or mod_wsgi, `sys.executable` is another one.
+
+    :raises ChildFailed: there is none.
+    """
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    own = [sys.executable] if os.path.basename(sys.executable or "").startswith("python") else []
+    for path in (os.path.join(sys.exec_prefix, "bin", name), *own, os.path.join(sys.base_exec_prefix, "bin", name)):
+        if os.access(path, os.X_OK):
+            return path
+    raise ChildFailed(f"this program has no Python to start: {os.path.join(sys.exec_prefix, 'bin', name)} is missing")
+
+
+class Process:
+    """
+    One child. Call `start`, and always `close`. The other Deferreds fail with `ChildFailed`.
+
+    :param copy: the path of the copy.
+    :param search_path: the child's `sys.path`.
+    :param silence_s: how long the child may show no progress.
+    """
+
+    def __init__(self, reactor: Any, copy: str, search_path: list[str], silence_s: float) -> None:
+        self._thread = WriterThread(reactor, "txraft-kept-source")
+        self._copy, self._search_path, self._silence_s = copy, search_path, silence_s
+        self._scratch = os.path.join(os.path.dirname(copy), f"{SCRATCH}{secrets.token_hex(8)}")
+        self._socket: socket.socket | None = None
+        self._child: subprocess.Popen[bytes] | None = None
+        self._doing = "Python was starting"
+        self._is_closed = False
+        self._closing = threading.Lock()
+
+    def start(self, job: Job) -> Deferred[None]:
+        """Start the child, and give it its job."""
+        return self._thread.run(self._start, job)
+
+    def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
+        """Answer `NEXT`. None: that was all of this kind."""
+        return self._thread.run(self._send, kind, data)
+
+    def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
+        """Do the same with a piece that is made in the thread."""
+        return self._thread.run(lambda: self._send(kind, next(pieces, None)))
+
+    def receive(self) -> Deferred[tuple[Kind, bytes]]:
+        """Fire with the next frame that is more than a sign of life."""
+        return self._thread.run(self._receive)
+
+    def close(self) -> Deferred[None]:
+        """Kill the child, and fire when it and its files are gone. Never fails."""
+        with self._closing:
+            self._is_closed = True
+            if self._socket is not None:
+                # This ends the thread's wait.
+                with contextlib.suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)
+        self._thread.run(self._clean_up).addErrback(lambda _: None)
+        return self._thread.stop()
+
+    # -- in the thread
+
+    def _start(self, job: Job) -> None:
+        # Such as -O, which changes what an `assert` in a command does.
+        flags = cast(Any, subprocess)._args_from_interpreter_flags()
+        try:
+            with self._closing:
+                if self._is_closed:
+                    return
+                self._socket, other = socket.socketpair()
+            with other:
+                other.setblocking(True)
+                arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch, *self._search_path]
+                self._child = subprocess.Popen(
+                    [interpreter(), *flags, "-c", _PROGRAM, *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.PIPE,
+                    pass_fds=[other.fileno()],
+                    start_new_session=True,
+                )
+        except OSError as error:
+            raise ChildFailed(f"Python can't be started: {error}") from None
+        self._socket.settimeout(max(STARTING_S, self._silence_s))
+        self._send(Kind.JOB, msgspec.msgpack.encode(job))
+
+    def _send(self, kind: Kind, data: bytes | None) -> None:
+        with self._talking() as connection:
+            channel.send(connection, Kind.END if data is None else kind, data or b"")
+
+    def _receive(self) -> tuple[Kind, bytes]:
+        with self._talking() as connection:
+            while (frame := channel.receive(connection))[0] is Kind.ALIVE:
+                self._doing = frame[1].decode()
+                connection.settimeout(self._silence_s)
+        if frame[0] is Kind.FAILED:
+            raised, _, why = frame[1].decode().partition(" ")
+            raise ChildFailed(why, raised)
+        return frame
+
+    @contextlib.contextmanager
+    def _talking(self) -> Iterator[socket.socket]:
+        assert self._socket is not None, "`start` comes first"
+        try:
+            yield self._socket
+        except TimeoutError:
+            raise ChildFailed(
+                f"it showed no progress for {self._socket.gettimeout():g} s while {self._doing}; if that is slow and "
+                "not endless, raise snapshot_child_timeout"
+            ) from None
+        except (OSError, ValueError):
+            raise ChildFailed("it was cancelled" if self._is_closed else self._why_gone()) from None
+
+    def _why_gone(self) -> str:
+        assert self._child is not None and self._child.stderr is not None
+        try:
+            status = self._child.wait(_EXIT_S)
+        except subprocess.TimeoutExpired:
+            return f"its process has closed its connection while {self._doing}"
+        if status < 0:
+            hint = ", perhaps for lack of memory" if -status == signal.SIGKILL else ""
+            return f"its process was ended by signal {-status} while {self._doing}{hint}"
+        os.set_blocking(self._child.stderr.fileno(), False)
+        said = (self._child.stderr.read() or b"").decode(errors="replace").strip().splitlines()
+        return ": ".join([f"its process ended with exit status {status} while {self._doing}", *said[-1:]])
+
+    def _clean_up(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+        if self._child is not None:
+            # Leaving the block waits for the child, and closes the pipe.
+            with self._child, contextlib.suppress(OSError):
+                if self._child.poll() is None:
+                    os.killpg(self._child.pid, signal.SIGKILL)
+        shutil.rmtree(self._scratch, ignore_errors=True)

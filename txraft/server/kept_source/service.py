@@ -1,0 +1,236 @@
+"""The node's `IKeptCode`: stores this start's copy, knows the others, and lets children run them."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, TypeVar
+
+from twisted.application.service import MultiService, Service
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from txraft.config.keys import Config
+from txraft.core.log import EntryRun
+from txraft.errors import ChildFailed, StorageError
+from txraft.interfaces import IStateMachine
+from txraft.node import RaftNode
+from txraft.node.deployments.kept_code import IKeptCode, Replay
+from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.server.kept_source import channel, copies
+from txraft.server.kept_source.channel import Job, Kind
+from txraft.server.kept_source.collecting import codes_of, collect
+from txraft.server.kept_source.copies import Copy, Folder
+from txraft.server.kept_source.late_imports import LateImports
+from txraft.server.kept_source.process import Process
+from txraft.server.plan import Plan
+from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.writer import WriterThread
+from txraft.util.clock import Periodic
+
+R = TypeVar("R")
+
+CHECK_S = 5.0
+"""How often to look for deleted copies, and to try again to store this start's."""
+
+_log = Logger()
+
+
+def around_node(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any) -> tuple[list[Service], ...]:
+    """Set `node.kept_code` if the machine has source. Return the services to start before the node, and after it."""
+    if not (codes := codes_of(plan.plugin, machine)):
+        return [], []
+    manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
+    data = copies.pack(manifest, source.modules.values())
+    kept = KeptSource(reactor, plan.config, data, frozenset(manifest.codes), lambda: node.failure is None)
+    node.kept_code = kept
+    return [LateImports(source)], [kept]
+
+
+@implementer(IKeptCode)
+class KeptSource(MultiService):
+    """
+    See `IKeptCode`. It starts after the node, which locks the data directory, and in the same turn of the reactor.
+
+    :param data: this start's copy, which has these `fingerprints`.
+    :param may_write: returns False if the node has failed, and may have given up its lock.
+    """
+
+    def __init__(
+        self, reactor: Any, config: Config, data: bytes, fingerprints: frozenset[str], may_write: Callable[[], bool]
+    ) -> None:
+        super().__init__()
+        self._reactor, self._data, self._fingerprints, self._may_write = reactor, data, fingerprints, may_write
+        self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
+        self._silence_s = config.snapshot_child_timeout / 1000
+        # twistd may change the directory later.
+        self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
+        self._disk = WriterThread(reactor, "txraft-kept-source")
+        self._copies: list[Copy] | None = None
+        self._own: Copy | None = None
+        self._is_busy = False
+        self._jobs: set[Deferred[Any]] = set()
+        self._closing: set[Deferred[None]] = set()
+        Periodic(reactor, CHECK_S, self._check).setServiceParent(self)
+
+    # -- the files
+
+    def startService(self) -> None:
+        """Store this start's copy, and block until it is durable."""
+        known = self._known()
+        if self._may_write():
+            self._folder.tidy()
+            try:
+                self._stored(self._folder.store(self._data, self._fingerprints, known))
+            except StorageError as error:
+                _log.warn(
+                    "the copy of this code can't be stored: {error}. Until it can, a crash followed by a change of "
+                    "the code may need the old files",
+                    error=str(error),
+                )
+        super().startService()
+
+    def stopService(self) -> Deferred[Any]:
+        """End all children, and wait for them."""
+        super().stopService()
+        for job in [*self._jobs]:
+            job.cancel()
+        return DeferredList([*self._closing, self._disk.stop()])
+
+    def _known(self) -> list[Copy]:
+        """Return the copies, newest first. The first call reads them; the node may ask during its own start."""
+        if self._copies is None:
+            self._copies, problems = self._folder.load()
+            for problem in problems:
+                _log.warn("a copy of earlier code is ignored: {problem}. You can delete it", problem=problem)
+        return self._copies
+
+    def _stored(self, found: list[Copy]) -> None:
+        self._copies, self._own = found, found[0]
+
+    def _check(self) -> None:
+        if not self._is_busy and self._may_write():
+            self._is_busy = True
+            self._disk.run(self._restore, self._known(), self._own).addCallback(self._checked)
+
+    def _restore(self, known: list[Copy], own: Copy | None) -> tuple[list[Copy], Copy | None]:
+        """Return the copies that are still there, and this start's, which is written again if it is missing."""
+        present = [copy for copy in known if os.path.exists(copy.path)]
+        if own in present:
+            return present, own
+        try:
+            present = self._folder.store(self._data, self._fingerprints, present)
+        except StorageError:
+            return present, None
+        return present, present[0]
+
+    def _checked(self, found: tuple[list[Copy], Copy | None]) -> None:
+        if found[1] not in (None, self._own):
+            _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
+        self._is_busy, (self._copies, self._own) = False, found
+
+    def has(self, fingerprint: str) -> bool:
+        """See `IKeptCode`."""
+        return any(fingerprint in copy.fingerprints for copy in self._known())
+
+    def keep_only(self, fingerprints: Collection[str]) -> None:
+        """See `IKeptCode`. Of several copies with a code, the oldest and the newest stay."""
+        if not self.running or not self._may_write():
+            return
+        if doomed := [copy for copy in copies.superfluous(self._known(), fingerprints) if copy != self._own]:
+            self._forget(doomed)
+            # A check that is under way reports them once more.
+            self._disk.run(self._folder.delete, [copy.path for copy in doomed]).addCallback(
+                lambda _: self._forget(doomed)
+            )
+
+    def _forget(self, doomed: list[Copy]) -> None:
+        self._copies = [copy for copy in self._known() if copy not in doomed]
+
+    # -- the children
+
+    def probe(self, fingerprint: str) -> Deferred[None]:
+        """See `IKeptCode`."""
+
+        async def wait(process: Process) -> None:
+            await process.receive()
+
+        return self._begin(Job(fingerprint, None), wait)
+
+    def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+        """See `IKeptCode`."""
+        return self._begin(Job(order.fingerprint, order), lambda process: _replay(process, order, runs, store))
+
+    def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]]) -> Deferred[R]:
+        def ended(result: Any) -> Any:
+            self._jobs.discard(done)
+            return result
+
+        done = Deferred.fromCoroutine(self._with_each_copy(job, talk))
+        self._jobs.add(done)
+        return done.addBoth(ended)
+
+    async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]]) -> R:
+        """Return the result with the first copy that works. :raises ChildFailed: why the newest one has failed."""
+        failures = []
+        for copy in [copy for copy in self._known() if job.fingerprint in copy.fingerprints]:
+            process = Process(self._reactor, copy.path, self._search_path, self._silence_s)
+            try:
+                await process.start(job)
+                return await talk(process)
+            except ChildFailed as error:
+                failures.append(ChildFailed(f"the copy of code {job.fingerprint} can't run: {error}", error.raised))
+            finally:
+                self._close(process)
+        raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {job.fingerprint}")
+
+    def _close(self, process: Process) -> None:
+        self._closing.add(closed := process.close())
+        closed.addCallback(lambda _: self._closing.discard(closed))
+
+
+async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Snapshot:
+    if order.snapshot is not None:
+        reader = await _opened(store, order.snapshot)
+        try:
+            await _send_snapshot(process, reader)
+        finally:
+            reader.close()
+    pieces = channel.encode_runs(runs)
+    while (frame := await process.receive())[0] is Kind.NEXT:
+        await process.send_next(Kind.RUNS, pieces)
+    writer: ISnapshotWriter = store.begin(order.meta)
+    try:
+        while frame[0] is not Kind.END:
+            await (writer.write_sessions if frame[0] is Kind.SESSIONS else writer.write)(frame[1])
+            frame = await process.receive()
+        return await writer.commit()
+    except Exception:  # This includes `CancelledError`.
+        writer.abort()
+        raise
+
+
+def _opened(store: ISnapshotStore, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
+    """Do `store.open`. If that is cancelled, close the reader when it comes."""
+    opened: Deferred[ISnapshotReader] = Deferred()
+    store.open(snapshot).addCallbacks(
+        lambda reader: reader.close() if opened.called else opened.callback(reader), opened.errback
+    )
+    return opened
+
+
+async def _send_snapshot(process: Process, reader: ISnapshotReader) -> None:
+    async def answer(kind: Kind, data: bytes | None) -> None:
+        await process.receive()
+        await process.send(kind, data)
+
+    chunk = await reader.next_chunk()
+    while (coming := reader.next_sessions()) is not None:
+        await answer(Kind.SESSIONS, await coming)
+    await answer(Kind.SESSIONS, None)
+    while chunk is not None:
+        await answer(Kind.CHUNK, chunk)
+        chunk = await reader.next_chunk()
+    await answer(Kind.CHUNK, None)
