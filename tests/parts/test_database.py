@@ -248,7 +248,7 @@ def test_a_statement_that_could_undo_a_command_or_differ_is_refused(log, sql, wh
         ("INSERT INTO t (v) VALUES ('odd')", "no; never"),
         ("INSERT INTO t (id) VALUES ('text')", "datatype mismatch"),
         ("INSERT INTO child VALUES (9)", "FOREIGN KEY"),
-        ("INSERT INTO days VALUES ('now')", "clock"),
+        ("INSERT INTO days VALUES ('now')", "'now' is not allowed in an index"),
         ("SELECT zeroblob(1e9) || 'x'", "too big"),
         ("SELECT abs(-9223372036854775808)", "overflow"),
         ("SELECT CAST(x'ff' AS TEXT) FROM t", "utf-8"),
@@ -315,15 +315,6 @@ def test_time_and_random_numbers_come_from_the_entry(log):
     assert row[:3] == ["1970-01-01 00:00:01", "1970-01-01", "00:00:01"]
     assert other.apply(3, log.entries[-1:], 1000) == log.replica.apply(3, log.entries[-1:], 1000)
     assert write(log, sql) != [row]
-
-
-@pytest.mark.parametrize(
-    "call", ["date('now')", "unixepoch()", "strftime('%s')", "time('subsec')", "datetime(0, 'localtime')",
-             "julianday('2020-01-01', 'UTC')", "timediff('now', 0)", "date(x'6e6f77')", "date('n' || 'OW')"]
-)  # fmt: skip
-def test_a_date_function_refuses_the_clock_and_the_time_zone(call):
-    with pytest.raises(DatabaseError, match="write CURRENT_TIMESTAMP"):
-        Open().read(f"SELECT {call}")
 
 
 def test_date_functions_work_on_given_values():

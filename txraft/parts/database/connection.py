@@ -11,18 +11,15 @@ first kind, and takes all else for the second.
 from __future__ import annotations
 
 import datetime as dt
-import enum
 import functools
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
-from decimal import Decimal
 from typing import Any, NamedTuple
-from uuid import UUID
-
-import apsw
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
+from txraft.parts.database import dates, values
+from txraft.parts.database.engine import apsw, connect
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
 from txraft.parts.database.tokens import lower, shown, words
 
@@ -45,7 +42,12 @@ _INSTEAD = {
     "pragma": "; txraft makes the settings, and sqlite_schema has the tables",
     "explain": "; only `raftctl sql` runs EXPLAIN QUERY PLAN",
 }
-_DATES = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
+_NO_CLOCK = (
+    "the clock or the time zone of one server; write CURRENT_TIMESTAMP for 'now', "
+    "which is self.now in UTC, and leave out 'localtime' and 'utc'"
+)
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_EPOCH_JULIAN_MS = 210_866_760_000_000
 _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
 _REFUSED = {
     "changes": "use RETURNING",
@@ -53,7 +55,7 @@ _REFUSED = {
     **dict.fromkeys(["load_extension", "fts3_tokenizer", "fts5_locale", "rtreecheck"], "leave it out"),
     **dict.fromkeys(["sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"], "leave it out"),
 }
-_PRAGMAS = {f"pragma_{name}" for name in apsw.Connection(":memory:").pragma("pragma_list")}
+_PRAGMAS = {f"pragma_{name}" for name in connect(":memory:").pragma("pragma_list")}
 """Pragmas as tables. The authorizer doesn't hear of a table that a statement reads only for NATURAL JOIN or USING."""
 _WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _numbers = itertools.count()
@@ -78,7 +80,9 @@ class Connection:
     :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
         write, SQLite rolls the whole transaction back.
     :ivar sql: the statement that runs, or the last one.
-    :param machine: has `now` and `random`.
+    :ivar revision: that of the rules; see `txraft.typed.model.revisions`.
+    :param machine: the `Database`, which has `now`, `random` and the active revision. None: the first rules, which are
+        enough to make tables and to read them.
     """
 
     def __init__(self, pages: Pages, machine: Any = None) -> None:
@@ -86,10 +90,18 @@ class Connection:
         self.is_late: Callable[[], bool] = bool
         self.checked: dict[str, Statement] = {}
         self._verb = self._refusal = ""
-        self._dates: apsw.Connection | None = None
-        self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)))
+        self.revision: int = 1 if machine is None else machine._txraft_revision
+        self._schema_verbs = _SCHEMA | {"reindex"} if self.revision >= 3 else _SCHEMA
+        self._is_now_constant = self._has_changed_schema = False
+        self._modified: set[tuple[str, int]] = (
+            set()
+        )  # The date functions that are replaced, and for how many arguments.
+        self._fixed: list[dates.Call] = []  # See `txraft.parts.database.dates`.
+        self._respelled: dict[str, str] = {}
+        self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)), self._weakly(Connection._julian_ms))
+        self._dates = dates.Dates(self._files.name)
         try:
-            self.raw = apsw.Connection("database", vfs=self._files.name, statementcachesize=MAX_STATEMENTS)
+            self.raw = connect("database", vfs=self._files.name, statementcachesize=MAX_STATEMENTS)
             self._cursor = self.raw.cursor()
             self._configure()
         except Exception as error:
@@ -122,9 +134,8 @@ class Connection:
         """Close the connection. An open transaction is lost, so the pages are useless then."""
         self._files.main.is_closed = True
         self.raw.close(True)
+        self._dates.close()
         self._files.release()
-        if self._dates is not None:
-            self._dates.close(True)
         self.is_late, self._machine = bool, None
         del self.pages
 
@@ -158,7 +169,7 @@ class Connection:
         """
         self.sql = sql
         try:
-            return self._cursor.execute(sql, parameters).fetchall()
+            return self._cursor.execute(self._respelled.get(sql, sql), parameters).fetchall()
         except Exception as error:
             problem = self._error(error)
         # A row that can't be decoded leaves the statement running.
@@ -185,19 +196,27 @@ class Connection:
         self.sql, tokens = sql, words(sql)
         verb = tokens[0] if tokens else ""
         is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= _ROWS
-        if verb not in _ROWS | _SCHEMA and not is_plan:
+        if verb not in _ROWS | self._schema_verbs and not is_plan:
             raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE{_INSTEAD.get(verb, '')}")
         if "rollback" in tokens:
             # It would also undo the commands before this one, which share SQLite's transaction.
             raise self._invalid('ROLLBACK is not allowed; use ABORT, or write "rollback" in quotes if it is a name')
         for name in sorted(_PRAGMAS.intersection(lower(each.strip("'\"`[]")) for each in tokens)):
             raise self._invalid(f"{name} can differ between servers; read sqlite_schema")
+        changes_schema = verb in self._schema_verbs
+        if self.revision >= 3:
+            self._prepare_dates(tokens, changes_schema)
         is_readonly, columns, length = self._compile(sql, parameters, verb)
         if {*words(sql[length:])} - {";"}:
             raise self._invalid("this is more than one statement; pass one at a time")
-        statement = Statement(not (is_readonly or is_plan) or verb in _SCHEMA, verb in _SCHEMA, columns)
+        statement = Statement(not (is_readonly or is_plan) or changes_schema, changes_schema, columns)
         if statement.changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
             self.checked.clear()
+            self._respelled.clear()
+        if changes_schema and self.revision >= 3:
+            self._fixed += dates.fixed_calls(sql)
+        elif statement.writes and self._fixed:
+            self._respelled[sql] = dates.with_plain_now(sql, self._fixed)
         if verb in _ROWS:
             self.checked[sql] = statement
         return statement
@@ -265,6 +284,8 @@ class Connection:
             return self._invalid(str(error))
         if isinstance(error, OverflowError):
             return DatabaseError(f"an integer has more than 64 bits; store it as a text, in `{shown(self.sql)}`")
+        if isinstance(error, apsw.SQLError) and str(error).startswith("non-deterministic use of"):
+            return DatabaseError(f"{error}: {dates.FIXED}, in `{shown(self.sql)}`")
         if isinstance(error, apsw.SQLError | apsw.MismatchError | apsw.TooBigError | ValueError | DatabaseError):
             return DatabaseError(f"{error}, in `{shown(self.sql)}`")
         return self._failure(error)
@@ -286,10 +307,60 @@ class Connection:
         define("randomblob", self._weakly(Connection._random_blob), 1)
         for name, pattern in _NOW.items():
             define(name, self._weakly(Connection._now, pattern), 0)
-        for name in _DATES:
+        for name in dates.WITHOUT_MODIFIERS if self.revision < 3 else ():
             define(name, self._weakly(Connection._date, name), 2 if name == "timediff" else -1, deterministic=True)
         for name in _REFUSED:
             define(name, functools.partial(_refuse, name))
+        if self.revision >= 3:
+            # The usual calls don't rely on our reading of the text.
+            for name, plain in dates.WITHOUT_MODIFIERS.items():
+                for modifiers in range(1, 5):
+                    self._define_modified(name, plain + modifiers)
+            self._read_schema()
+
+    def _define_modified(self, name: str, count: int) -> None:
+        """One function for any number of arguments would also replace the calls without modifiers."""
+        if name != "timediff" and (name, count) not in self._modified:
+            self._modified.add((name, count))
+            function = self._weakly(Connection._modified_date, name)
+            self.raw.create_scalar_function(name, function, count, deterministic=True)
+
+    def _read_schema(self) -> None:
+        is_late, self.is_late = self.is_late, bool
+        try:
+            texts = self.own("SELECT sql FROM sqlite_schema WHERE sql LIKE '%(%'")
+        finally:
+            self.is_late = is_late
+        self._fixed = []
+        for (text,) in texts:
+            for call in dates.calls_in(words(text)):
+                self._define_modified(call.name, len(call.texts))
+            self._fixed += dates.fixed_calls(text)
+
+    def _prepare_dates(self, tokens: list[str], changes_schema: bool) -> None:
+        """Define the functions for a statement that is about to be compiled."""
+        if self._has_changed_schema:
+            self._read_schema()
+        self._has_changed_schema = changes_schema
+        self._define_now(is_constant=not changes_schema)
+        for call in dates.calls_in(tokens):
+            self._define_modified(call.name, len(call.texts))
+
+    def _define_now(self, is_constant: bool) -> None:
+        """
+        SQLite computes a constant function once for a statement, and so also a call that has it as an argument.
+
+        But it would accept such a function in an index or a generated column. So none is constant in CREATE and ALTER.
+        """
+        if is_constant != self._is_now_constant:
+            self._is_now_constant = is_constant
+            for name, pattern in _NOW.items():
+                now = self._weakly(Connection._now, pattern)
+                self.raw.create_scalar_function(name, now, 0, deterministic=is_constant)
+
+    def _julian_ms(self) -> int:
+        self._dates.has_read_clock = True
+        return int(_EPOCH_JULIAN_MS + (self._machine.now.astimezone(dt.UTC) - _EPOCH) // dt.timedelta(milliseconds=1))
 
     def _now(self, pattern: str) -> str:
         return str(self._machine.now.astimezone(dt.UTC).strftime(pattern))
@@ -304,29 +375,15 @@ class Connection:
         return bytes(self._machine.random.randbytes(max(1, length)))
 
     def _date(self, name: str, *arguments: Any) -> Any:
-        """Let SQLite compute a date in a generated column. There it refuses whatever needs a clock or a time zone."""
-        if self._dates is None:
-            self._dates = apsw.Connection(":memory:")
-        create, insert = _date_statements(name, len(arguments))
-        try:
-            return self._dates.execute(create + insert, arguments).fetchall()[0][0]
-        except apsw.SQLError as error:
-            if "non-deterministic" not in str(error):
-                raise DatabaseError(str(error)) from None
-        raise DatabaseError(
-            f"{name}() would use the clock or the time zone of one server; write CURRENT_TIMESTAMP for 'now', "
-            "which is self.now in UTC, and leave out 'localtime' and 'utc'"
-        )
+        return self._dates.without_clock(name, arguments, _NO_CLOCK)
 
+    def _modified_date(self, name: str, *arguments: Any) -> Any:
+        return self._dates.with_clock(name, arguments, self._fixed_calls)
 
-@functools.cache
-def _date_statements(name: str, count: int) -> tuple[str, str]:
-    columns = [f"a{number}" for number in range(count)]
-    table, listed = f"{name}_{count}", ", ".join(["id", *columns])
-    return (
-        f"CREATE TABLE IF NOT EXISTS {table} ({listed}, result AS ({name}({', '.join(columns)})), PRIMARY KEY (id));",
-        f"REPLACE INTO {table} ({listed}) VALUES (1{', ?' * count}) RETURNING result",
-    )
+    def _fixed_calls(self) -> list[dates.Call]:
+        """Return the calls in which the statement that runs must not use `'now'`."""
+        statement = self.checked.get(self.sql)
+        return self._fixed if statement is None or statement.writes else []
 
 
 def _why_refused(name: str) -> str:
@@ -337,21 +394,14 @@ def _refuse(name: str, *_: object) -> None:
     raise InvalidStatement(_why_refused(name))
 
 
-def _bound(_: object, number: int, value: object) -> Any:
-    """Return a parameter of a type that SQLite lacks as one that it has."""
-    if isinstance(value, dt.datetime):
-        # In UTC, the order of the texts is that of the times. With a space, they compare with CURRENT_TIMESTAMP.
-        try:
-            return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat(" ")
-        except OverflowError:
-            raise DatabaseError(f"parameter {number} is outside of the years 1 to 9999 in UTC") from None
-    if isinstance(value, dt.date | dt.time):
-        return value.isoformat()
-    if isinstance(value, Decimal | UUID):
-        return str(value)
-    if isinstance(value, enum.Enum) and isinstance(value.value, int | str):
-        return value.value
-    raise TypeError(f"parameter {number} is a {type(value).__name__}; pass a number, a text, bytes, a date or None")
+def _bound(_: object, number: int, value: Any) -> Any:
+    if type(value).__module__ == "apsw":
+        # It is of the program's instance of apsw. SQL sees the pointers of that module as NULL.
+        if type(value).__name__ == "zeroblob":
+            return apsw.zeroblob(value.length())
+        if type(value).__name__ in ("pyobject", "carray"):
+            return None
+    return values.stored(number, value)
 
 
 # -- SQLite's view of files
@@ -434,8 +484,8 @@ class _Main(_Scratch):
 class _Files(apsw.VFS):
     """All files of one connection."""
 
-    def __init__(self, main: _Main) -> None:
-        self.name, self.main = f"txraft-{next(_numbers)}", main
+    def __init__(self, main: _Main, julian_ms: Callable[[], int]) -> None:
+        self.name, self.main, self._julian_ms = f"txraft-{next(_numbers)}", main, julian_ms
         super().__init__(self.name, "")
 
     def release(self) -> None:
@@ -446,6 +496,9 @@ class _Files(apsw.VFS):
     def xOpen(self, name: Any, flags: list[int]) -> Any:
         flags[1] = flags[0]
         return self.main if flags[0] & apsw.SQLITE_OPEN_MAIN_DB else _Scratch(new_file(self.main.pages.file.directory))
+
+    def xCurrentTimeInt64(self) -> int:
+        return self._julian_ms()
 
     def xFullPathname(self, name: str) -> str:
         return name

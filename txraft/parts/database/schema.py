@@ -8,11 +8,11 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-import apsw
 import msgspec
 
 from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.connection import Connection
+from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, words
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-import msgspec
-
 from txraft import Machine
-from txraft.errors import DatabaseError, InvalidStatement
+from txraft.errors import InvalidStatement
+from txraft.parts.database.values import converted
 
 if TYPE_CHECKING:
     from txraft.parts.database.store import Store
@@ -34,6 +33,8 @@ class Database(Machine):
     :param max_bytes: a command fails if it makes the database larger than this. A change needs a new `version` of the
         machine.
     """
+
+    _txraft_revision = 3
 
     def __init__(self, schema: str = "", *, max_bytes: int = MAX_BYTES) -> None:
         if not isinstance(schema, str) or not schema.strip():
@@ -64,7 +65,7 @@ class Database(Machine):
             rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
         else:
             rows, statement = self._outside(sql, parameters)
-        return rows if into is None else _converted(rows, statement.columns, into)
+        return rows if into is None else converted(rows, statement.columns, into, self._txraft_revision >= 3)
 
     def executemany(self, sql: str, parameters: Iterable[Sequence[object] | dict[str, Any]]) -> None:
         """Run one statement for each tuple or dict of parameters. See `execute`."""
@@ -104,13 +105,3 @@ def _plain(sql: Any, parameters: Any) -> tuple[str, Any]:
             f"the parameters are a {type(parameters).__name__}; pass a tuple such as `(name,)`, a list or a dict"
         )
     return str.__str__(sql), dict(parameters) if isinstance(parameters, dict) else tuple(parameters)
-
-
-def _converted(rows: list[Any], columns: Sequence[str], into: Any) -> list[Any]:
-    if len({*columns}) < len(columns):
-        raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
-    try:
-        return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
-    except msgspec.ValidationError as error:
-        name = getattr(into, "__name__", into)
-        raise DatabaseError(f"a row with the columns {', '.join(columns)} is no {name}: {error}") from None

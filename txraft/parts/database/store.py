@@ -14,14 +14,16 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import apsw
 from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
 from txraft.parts.database import extending, schema
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
+from txraft.parts.database.counters import Counters
+from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
+from txraft.parts.database.values import checked
 
 QUERY_S = 0.05
 """A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
@@ -80,6 +82,7 @@ class Store:
         self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
         self._began: tuple[float, float] | None = None
         self._log_at = 0.0
+        self._counters = Counters()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Store:
         if self._depth or self._is_migrating:
@@ -180,10 +183,14 @@ class Store:
         connection = self._connection
         if connection is None or self.trouble is not None:
             connection = self.connection
+        parameters = parameters and checked(parameters)
         try:
             statement = connection.checked.get(sql) or connection.check(sql, parameters)
             if statement.writes and not self._is_migrating:
                 self._prepare_write(connection, statement, sql)
+            elif statement.changes_schema and connection.revision >= 3:
+                with self._counters.kept(connection):
+                    return connection.run(sql, parameters), statement
             return connection.run(sql, parameters), statement
         except DatabaseFailed as error:
             self.fail(error)
@@ -222,10 +229,8 @@ class Store:
         if self.trouble is not None:
             raise self.trouble.with_traceback(None)
         self._depth = depth
-        if depth == 1 and self._connection is not None:
+        if depth == 1:
             self._began = None
-            # It would tell of an earlier command, which a restarted server hasn't run.
-            self._connection.raw.set_last_insert_rowid(0)
 
     def commit(self, depth: int) -> None:
         if self._marked == depth or self.trouble is not None:
@@ -260,11 +265,14 @@ class Store:
         self._marked -= 1
         if not self._marked:
             self._sharing += 1
+            # It would tell a later command or query of this one, which a restarted server hasn't run.
+            connection.raw.set_last_insert_rowid(0)
             if connection.raw.total_changes() >= self._commit_at_rows or apsw.memory_used() > self._memory_bytes:
                 self._end(connection, "COMMIT")
 
     def _end(self, connection: Connection, how: str) -> None:
         connection.own(how)
+        connection.raw.set_last_insert_rowid(0)
         self._sharing = 0
         if type(connection.pages.file) is MemoryFile:
             # After a rollback, the cache has leftovers in free pages. They would make the bytes depend on restarts.
@@ -308,6 +316,9 @@ class Store:
 
     def limit(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
+        if self._connection is not None and self._connection.revision != self._part._txraft_revision:
+            # SQLite can't go back to a function of its own that was replaced.
+            self.install(self.detach())
         if self._connection is not None:
             with self._guarded():
                 self._note_size(self.connection)
@@ -369,6 +380,7 @@ class Store:
                 self._require_transaction(connection)
                 if may_try and connection.raw.in_transaction:
                     self._end(connection, "ROLLBACK")
+                connection.raw.set_last_insert_rowid(0)
 
     def repair(self, sql: str) -> int:
         self.execute(sql, ())

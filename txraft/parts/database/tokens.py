@@ -31,6 +31,11 @@ def words(sql: str) -> list[str]:
     return [each[0] if each[0][0] == "'" else lower(each[0]) for each in _TOKEN.finditer(sql) if not each["comment"]]
 
 
+def spans(sql: str) -> list[tuple[int, int]]:
+    """Return where each of the `words` begins and ends."""
+    return [each.span() for each in _TOKEN.finditer(sql) if not each["comment"]]
+
+
 def semicolons(sql: str) -> Iterator[int]:
     """Yield the position after each semicolon that is neither in quotes nor in a comment."""
     return (each.end() for each in _TOKEN.finditer(sql) if each[0] == ";")

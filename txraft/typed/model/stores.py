@@ -88,7 +88,7 @@ class Store(Nested, Protocol):
         """Make the tables of one schema those of another, whatever the limit is. There must be no `obstacles`."""
 
     def limit(self, max_bytes: int) -> None:
-        """Use the limit of the active version."""
+        """Use the limit of the active version, and the rules of its revision."""
 
     def install(self, content: Any) -> None:
         """Replace the content."""

@@ -26,7 +26,7 @@ from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SWITCH, UPGRADE
 from txraft.typed.model.machine import Machine, has_store
-from txraft.typed.model.parts import full_name, set_state, state_of
+from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, transactions_of
 from txraft.typed.snapshots.digest import METHOD
 from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
@@ -110,7 +110,7 @@ class Switching:
 
     def __init__(self, replica: TypedStateMachine, lineage: Lineage) -> None:
         self._replica, self._lineage = replica, lineage
-        self._offers = {each: _offer_of(each) for each in lineage.migrations}
+        self._offers = {each: _offer_of(each, lineage.schemas(each.new)) for each in lineage.migrations}
         self.old_files = ", ".join(dict.fromkeys(title_of(each.old).rpartition(".")[0] for each in lineage.migrations))
         self.state = Switches()
         self._attempt: Attempt | None = None
@@ -265,6 +265,9 @@ class Attempt:
         # A forked child has its own copy.
         if os.getpid() == self._pid:
             old = copy_as(migration.old, migration.old, self._replica.state())
+            for path, part in parts_in(old).items():
+                if path in self._replica.parts and part._txraft_revision > 1:
+                    part._txraft_revision = self._replica.parts[path]._txraft_revision
         for name in ("now", "elapsed", "random"):
             vars(old).pop(name, None)
         old._position = self._position
@@ -373,9 +376,12 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
     return progress
 
 
-def _offer_of(migration: Migration) -> str:
+def _offer_of(migration: Migration, schemas: Mapping[str, Schema]) -> str:
     code = fingerprinted(migration.new)
     text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
+    # A new part begins with the leader's revision, so all members must have that. Release 0.4 has none above 2.
+    if (revision := max(each.revision for each in schemas.values())) > 2:
+        text += f" {revision}"
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 

@@ -1,0 +1,317 @@
+"""What SQL means in a `Database`: the clock, parameters, rows as objects and counters, now and in a log of 0.4."""
+
+import datetime as dt
+import enum
+import subprocess
+import sys
+from dataclasses import dataclass, make_dataclass
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pytest
+
+from tests.support.typed_log import Log
+from txraft import Machine, command, migration, query
+from txraft.parts import Database, DatabaseError, InvalidStatement
+from txraft.parts.database import engine, operators
+from txraft.parts.database.connection import Connection
+from txraft.typed.calls.prefixes import SWITCH, UPGRADE
+from txraft.typed.model.revisions import REVISION
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration_entries import _entries
+from txraft.typed.versions.schemas import upgrades
+
+NOW = "1970-01-01 00:00:01"
+TOMORROW = "1970-01-02 00:00:01"
+COUNTED = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, v)"
+
+
+@dataclass
+class Blob:
+    v: bytes
+
+
+class Base(Machine):
+    @command
+    def write(self, sql: str) -> Any:
+        return self.db.execute(sql)
+
+    @command
+    def decode(self) -> bytes:
+        return self.db.execute("SELECT 'abcd' AS v", into=Blob)[0].v
+
+    @query
+    def read(self, sql: str) -> Any:
+        return self.db.execute(sql)
+
+
+def machine(schema, steps=None):
+    """Return a class. With steps, it is the second version, and these statements are its migration."""
+    first = type("Made", (Base,), {"__annotations__": {"db": Database}, "db": Database(schema)})
+    if steps is None:
+        return first
+
+    @migration
+    def convert(self, old: first) -> None:
+        for step in steps:
+            step(self, old) if callable(step) else self.db.execute(step)
+
+    members = {"__annotations__": {"db": Database}, "db": Database(schema), "version": 2, "convert": convert}
+    return type("Made", (Base,), members), first
+
+
+def as_of_0_4(schema):
+    return msgspec.structs.replace(schema, constants={k: v for k, v in schema.constants.items() if k != REVISION})
+
+
+def log_of_0_4(kind, first=None):
+    log, entry = Log(kind, first), upgrades.decode(TypedStateMachine(first or kind).upgrade[1:])
+    entry.parts["db"] = msgspec.structs.replace(entry.parts["db"], schema=as_of_0_4(entry.parts["db"].schema))
+    log.replica, log.entries = TypedStateMachine(kind), []
+    log.append(UPGRADE + upgrades.encode(entry))
+    return log
+
+
+# -- the clock
+
+CLOCKS = {
+    "datetime('now')": NOW,
+    "unixepoch()": 1,
+    "strftime('%s')": "1",
+    "time('subsec')": "00:00:01.000",
+    "timediff('now', '1970-01-01')": "+0000-00-00 00:00:01.000",
+    "datetime(x'6e6f77', '+1 day')": TOMORROW,
+    "datetime('n' || 'OW', '+1 day')": TOMORROW,
+    "strftime('%d', 'now', '+1 day')": "02",
+    "datetime('now'" + ", '+2 hours'" * 12 + ")": TOMORROW,
+}
+
+
+@pytest.mark.parametrize(("call", "value"), CLOCKS.items())
+def test_now_is_the_time_of_the_entry_in_statements_defaults_triggers_and_views(call, value):
+    log = Log(
+        machine(f"""
+            CREATE TABLE t (a, b DEFAULT ({call}), c);
+            CREATE TRIGGER stamp AFTER INSERT ON t BEGIN UPDATE t SET c = {call}; END;
+            CREATE VIEW w AS SELECT *, {call} FROM t;
+        """)
+    )
+    log.call(Base.write, f"INSERT INTO t (a) VALUES ({call})")
+    assert log.ask(Base.read, "SELECT * FROM w") == [[value] * 4]
+
+
+@pytest.mark.parametrize("zone", ["'localtime'", "'U' || 'TC'", "x'757463'", "'+1 day', " * 9 + "'utc'"])
+@pytest.mark.parametrize("call", ["date('now', {})", '"DateTime" (0, {})', "strftime('%H', 0, {})"])
+def test_the_time_zone_is_refused_also_in_a_view_after_a_restart(call, zone):
+    log = Log(machine(f"CREATE TABLE t (v); CREATE VIEW w AS SELECT {call.format(zone)}"))
+    for sql in ("SELECT * FROM w", f"SELECT {call.format(zone + ', ' + zone)}"):
+        with pytest.raises(DatabaseError, match="leave out 'localtime' and 'utc'"):
+            log.ask(Base.read, sql)
+
+
+@pytest.mark.parametrize("call", ["date(v)", "date(v, '+1 day')", "strftime('%Y', (v), '+' || 1 || ' day')"])
+@pytest.mark.parametrize(
+    "schema",
+    [
+        "CREATE TABLE t (v); CREATE INDEX i ON t ({})",
+        "CREATE TABLE t (v); CREATE INDEX i ON t (v) WHERE {} > '1'",
+        "CREATE TABLE t (v, w AS ({}))",
+        "CREATE TABLE t (v DEFAULT (1), w AS ({}) STORED)",
+        "CREATE TABLE t (v CHECK ({} > '1'))",
+    ],
+)
+def test_now_is_refused_where_the_result_must_never_change(schema, call):
+    log = Log(machine(schema.format(call)))
+    with pytest.raises(DatabaseError, match="'now' is not allowed in an index, a generated column or a CHECK"):
+        log.call(Base.write, "INSERT INTO t (v) VALUES ('now')")
+    log.call(Base.write, "INSERT INTO t (v) VALUES (datetime('now', '+1 day'))")
+    today = call.replace("(v", "('now'").replace("('now'),", "'now',")
+    for method, sql in [(log.ask, "SELECT v FROM t WHERE {}"), (log.call, "DELETE FROM t WHERE {} RETURNING v")]:
+        assert method(Base.read if method == log.ask else Base.write, sql.format(f"{call} >= {today}")) == [[TOMORROW]]
+
+
+def test_a_default_may_use_now_beside_an_index_with_other_modifiers():
+    log = Log(machine("CREATE TABLE t (v DEFAULT (datetime('now', '+1 day')), w AS (datetime(v, '-1 day')) UNIQUE)"))
+    assert log.call(Base.write, "INSERT INTO t DEFAULT VALUES RETURNING v, w") == [[TOMORROW, NOW]]
+
+
+@pytest.mark.parametrize(
+    ("step", "why"),
+    [
+        ("CREATE INDEX i ON t (date(v, '+1 day'))", "'now' is not allowed"),
+        ("CREATE INDEX i ON t (date(v))", "'now' is not allowed"),
+        ("CREATE INDEX i ON t (v || CURRENT_TIMESTAMP)", "non-deterministic"),
+        ("CREATE INDEX i ON t (v) WHERE v > CURRENT_DATE", "non-deterministic"),
+        ("ALTER TABLE t ADD COLUMN w AS (CURRENT_TIME)", "non-deterministic"),
+    ],
+)
+def test_a_migration_cannot_put_the_clock_into_an_index(step, why):
+    log = Log(*machine("CREATE TABLE t (v)", ["SELECT CURRENT_TIMESTAMP", step]))
+    log.call(Base.write, "INSERT INTO t VALUES ('now')")
+    assert why in log.migrate()
+
+
+def test_the_time_is_computed_once_for_a_statement_and_anew_for_the_next(monkeypatch):
+    calls, now = [], Connection._now
+    monkeypatch.setattr(Connection, "_now", lambda *arguments: calls.append(1) or now(*arguments))
+    made = machine("CREATE TABLE t (at CHECK (at <= CURRENT_TIMESTAMP))")()
+    made.now = dt.datetime(2030, 1, 2, tzinfo=dt.UTC)
+    made.db.executemany("INSERT INTO t VALUES (?)", [("2030-01-01 12:00:00",)] * 50)
+    calls.clear()
+    sql = "SELECT count(*) FROM t WHERE at > datetime(CURRENT_TIMESTAMP, '-1 day')"
+    assert (made.read(sql), len(calls)) == ([(50,)], 1)
+    made.now += dt.timedelta(days=1)
+    assert made.read(sql) == [(0,)]
+
+
+def test_a_log_of_0_4_keeps_its_rules_until_the_revision_is_active():
+    log = log_of_0_4(machine("CREATE TABLE t (v DEFAULT (datetime('now')))"))
+    for _ in range(2):
+        with pytest.raises(DatabaseError, match="write CURRENT_TIMESTAMP for 'now'"):
+            log.call(Base.write, "INSERT INTO t DEFAULT VALUES")
+        assert log.call(Base.decode) == b"i\xb7\x1d"
+        chunks, log.replica = log.replica.snapshot(), TypedStateMachine(log.replica.running_class)
+        log.replica.restore(chunks)
+    log.call(Base.write, "INSERT INTO t VALUES (1)")
+    log.append(log.replica.upgrade)
+    log.call(Base.write, "INSERT INTO t DEFAULT VALUES")
+    assert log.ask(Base.read, "SELECT v FROM t") == [[1], [NOW]]
+    with pytest.raises(DatabaseError, match="has a text, and not bytes"):
+        log.call(Base.decode)
+
+
+# -- parameters and rows
+
+
+class Nowhere(dt.tzinfo):
+    """Its methods raise `NotImplementedError`."""
+
+
+@pytest.mark.parametrize("value", [memoryview(b"abcd")[::2], dt.datetime(2030, 1, 1, tzinfo=Nowhere())], ids=type)
+def test_a_parameter_that_cannot_be_read_is_the_callers_error(value):
+    db = machine("CREATE TABLE t (v)")().db
+    for sql, parameters in [("SELECT ?", (value,)), ("INSERT INTO t VALUES (:v)", {"v": value})] * 2:
+        with pytest.raises(InvalidStatement, match=r"parameter 1 is a \w+ that can't be read"):
+            db.execute(sql, parameters)
+    assert db.execute("SELECT :used", {"used": memoryview(b"ab"), "unused": value}) == [(b"ab",)]
+
+
+class Word(enum.Enum):
+    NULL = "null"
+
+
+def one(kind, value):
+    db = machine("CREATE TABLE t (v)")().db
+    return db.execute("SELECT ? AS v", (value,), into=make_dataclass("Row", [("v", kind)]))[0].v
+
+
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        *[(each, "abcd") for each in (bytes, bytearray, bytes | None, Annotated[bytes, msgspec.Meta(max_length=9)])],
+        *[(each, "null") for each in (int | None, bytes | None, dt.date | None, Literal["a"] | None, Word | None)],
+        (float | None, "NULL"),
+    ],
+)
+def test_a_text_is_neither_base64_nor_null(kind, text):
+    with pytest.raises(DatabaseError, match=r"is no Row: `v` has (a|the) text"):
+        one(kind, text)
+
+
+def test_other_values_still_fit_their_fields():
+    given = [(str | None, "null"), (Word, "null"), (int | None, "12"), (int | None, None), (bytes, b"abcd")]
+    assert [one(*each) for each in given] == ["null", Word.NULL, 12, None, b"abcd"]
+
+
+def test_a_query_learns_nothing_of_the_last_insert():
+    log = Log(machine("CREATE TABLE t (v)"))
+    for insert in (lambda sql: log.call(Base.write, sql), lambda sql: operators.repair_entry(log.replica, sql)):
+        insert("INSERT INTO t (rowid) SELECT 77 + count(*) FROM t")
+        assert log.ask(Base.read, "SELECT last_insert_rowid()") == [[0]]
+
+
+# -- counters
+
+NEW = COUNTED.replace(" t ", " new ")
+REPLACED = [NEW, "INSERT INTO new SELECT * FROM t", "DROP TABLE t", "ALTER TABLE new RENAME TO t"]
+
+
+def with_deleted_id(log):
+    log.call(Base.write, "INSERT INTO t (v) VALUES (1), (2), (3)")
+    log.call(Base.write, "DELETE FROM t WHERE id = 3")
+    return log
+
+
+@pytest.mark.parametrize(
+    ("steps", "next_id"),
+    [
+        (REPLACED, 4),
+        ([*REPLACED, "INSERT INTO t (v) VALUES (0)"], 5),
+        (["ALTER TABLE t RENAME TO old", COUNTED, "INSERT INTO t SELECT * FROM old", "DROP TABLE old"], 4),
+        (["DROP TABLE t", COUNTED.replace(" t ", " T ")], 4),
+        ([NEW, "INSERT INTO new VALUES (9, 9)", *REPLACED[2:]], 10),
+    ],
+)
+def test_a_replaced_table_gives_no_id_again(steps, next_id):
+    log = with_deleted_id(Log(*machine(COUNTED, steps)))
+    assert log.migrate() == ""
+    assert log.call(Base.write, "INSERT INTO t (v) VALUES (0) RETURNING id") == [[next_id]]
+
+
+def test_a_migration_of_0_4_replays_with_its_own_rules():
+    def decode(self, old):
+        self.db.execute("UPDATE t SET v = ?", (old.decode(),))
+
+    kind, first = machine(COUNTED, [*REPLACED, decode])
+    log = with_deleted_id(log_of_0_4(kind, first))
+    switching, log.replica.upgrade = log.replica.switching, None
+    begin = _entries.decode(switching.begin()[len(SWITCH) :])
+    begin.schemas["db"] = as_of_0_4(begin.schemas["db"])
+    switching.begin = lambda: SWITCH + _entries.encode(begin)
+    assert log.migrate() == ""
+    log.call(Base.write, "INSERT INTO t (v) VALUES (0)")
+    replayed = log.replayed(kind).machine
+    assert replayed.read("SELECT * FROM t WHERE id > 1") == [(2, b"i\xb7\x1d"), (3, 0)]
+
+
+def test_members_with_another_revision_offer_another_migration(monkeypatch):
+    offers = []
+    for revision in (3, 4):
+        monkeypatch.setattr(Database, "_txraft_revision", revision)
+        offers.append(Log(*machine(COUNTED, [])).replica.switching.offer)
+    assert offers[0] != offers[1]
+
+
+# -- the program's own apsw
+
+PROGRAM = """
+import os, sys, tempfile, apsw, apsw.bestpractice
+{before}
+apsw.bestpractice.apply(apsw.bestpractice.recommended)
+from tests.support.stored import Shop
+shop = Shop()
+{after}
+print(shop.order("ann", 1), shop.db.execute("SELECT date(0, '+1 day'), ?", (apsw.zeroblob(1),)))
+print(apsw.Connection(":memory:").pragma("recursive_triggers") if {is_shared} else shop.db.execute("SELECT :a", {{}}))
+"""
+SETTINGS = "apsw.allow_missing_dict_bindings(True); [*map(apsw.Connection.close, apsw.connections())]; "
+
+
+@pytest.mark.parametrize(
+    ("before", "is_shared"),
+    [("", False), ("del os.memfd_create", False), ("del os.memfd_create; tempfile.tempdir = '/missing'", True)],
+)
+def test_the_programs_use_of_apsw_does_not_reach_a_database(before, is_shared):
+    after = "" if is_shared else SETTINGS + "apsw.hard_heap_limit(1)"
+    program = PROGRAM.format(before=before, after=after, is_shared=is_shared)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.stdout.startswith("1 [('-4713-11-25', b'\\x00')]\n"), done.stderr
+    assert done.stdout.endswith("\n1\n") if is_shared else "the parameter 'a' is missing" in done.stderr
+
+
+def test_no_module_of_the_package_uses_the_programs_apsw():
+    import apsw
+
+    modules = [each for name, each in sys.modules.items() if name.startswith("txraft.")]
+    assert engine.apsw is not apsw
+    assert [each.__name__ for each in modules if vars(each).get("apsw") is apsw] == []

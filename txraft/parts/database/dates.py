@@ -1,0 +1,161 @@
+"""
+SQL's date functions, with the cluster's clock and without the host's time zone.
+
+From revision 3 on, `'now'` is `self.now`. SQLite asks the connection's files for that time. It refuses `'now'` by
+itself in an index, a generated column and a CHECK, where the result must never change.
+
+Only a modifier can ask for the time zone, so only calls with modifiers are replaced. A replacement isn't told where it
+is called. So it refuses `'now'` in a write if the call looks like one in such a place of the schema. A statement's own
+`'now'` is spelled in another way, which needs no such guess.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from txraft.errors import DatabaseError
+from txraft.parts.database.engine import apsw, connect
+from txraft.parts.database.tokens import lower, spans, words
+
+WITHOUT_MODIFIERS = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2, "timediff": 2}
+"""The functions, and how many arguments each has before its modifiers. The last of these is the time."""
+
+FIXED = "'now' is not allowed in an index, a generated column or a CHECK, also as a row's value; store a time"
+
+_NOW = "strftime('%Y-%m-%d %H:%M:%f')"
+
+
+class Call(NamedTuple):
+    """
+    A call with modifiers in the text of a statement.
+
+    :ivar texts: for each argument, its value if it is a literal text, and else None.
+    :ivar time_at: the number of the token with which the time begins.
+    """
+
+    name: str
+    texts: tuple[str | None, ...]
+    time_at: int
+
+    def may_get(self, name: str, arguments: Sequence[object]) -> bool:
+        """Return whether this may be the call that a function has got."""
+        if (name, len(arguments)) != (self.name, len(self.texts)):
+            return False
+        return all(text in (None, value) for text, value in zip(self.texts, arguments, strict=True))
+
+
+class Dates:
+    """
+    Computes the replaced functions for one connection.
+
+    :param vfs: the name of the files that tell the time.
+    :ivar has_read_clock: set this when they do.
+    """
+
+    def __init__(self, vfs: str) -> None:
+        self._vfs, self.has_read_clock = vfs, False
+        self.raw: apsw.Connection | None = None
+
+    def close(self) -> None:
+        if self.raw is not None:
+            self.raw.close(True)
+
+    def _value(self, sql: str, arguments: Sequence[Any]) -> Any:
+        if self.raw is None:
+            self.raw = connect(":memory:", vfs=self._vfs)
+        return self.raw.execute(sql, arguments).fetchall()[0][0]
+
+    def without_clock(self, name: str, arguments: Sequence[Any], advice: str) -> Any:
+        """Let SQLite compute a date in a generated column. There it refuses whatever needs a clock or a time zone."""
+        try:
+            return self._value(_in_generated_column(name, len(arguments)), arguments)
+        except apsw.SQLError as error:
+            if "non-deterministic" not in str(error):
+                raise DatabaseError(str(error)) from None
+        raise DatabaseError(f"{name}() would use {advice}")
+
+    def with_clock(self, name: str, arguments: Sequence[Any], fixed: Callable[[], Iterable[Call]]) -> Any:
+        """Compute a date with modifiers. `fixed` returns the calls that must not read the clock."""
+        if any(map(_may_be_zone, arguments[WITHOUT_MODIFIERS[name] :])):
+            advice = "the time zone of one server; leave out 'localtime' and 'utc', since 'now' is self.now in UTC"
+            return self.without_clock(name, arguments, advice)
+        self.has_read_clock = False
+        value = self._value(_in_select(name, len(arguments)), arguments)
+        if self.has_read_clock and any(call.may_get(name, arguments) for call in fixed()):
+            raise DatabaseError(
+                f"{FIXED}. One of them has this call of {name}(); in a default or a trigger, write CURRENT_TIMESTAMP"
+            )
+        return value
+
+
+def _may_be_zone(modifier: object) -> bool:
+    text = modifier[:9].decode("latin-1") if isinstance(modifier, bytes) else modifier
+    return isinstance(text, str) and text[:9].lower().startswith(("utc", "localtime"))
+
+
+@functools.cache
+def _in_select(name: str, count: int) -> str:
+    return f"SELECT {name}({', '.join('?' * count)})"
+
+
+@functools.cache
+def _in_generated_column(name: str, count: int) -> str:
+    columns = [f"a{number}" for number in range(count)]
+    table, listed = f"{name}_{count}", ", ".join(["id", *columns])
+    return (
+        f"CREATE TABLE IF NOT EXISTS {table} ({listed}, result AS ({name}({', '.join(columns)})), PRIMARY KEY (id));"
+        f"REPLACE INTO {table} ({listed}) VALUES (1{', ?' * count}) RETURNING result"
+    )
+
+
+# -- calls in the text of SQL
+
+
+def fixed_calls(sql: str) -> list[Call]:
+    """Return the calls that a CREATE or ALTER statement puts into an index, a generated column or a CHECK."""
+    tokens = words(sql)
+    head = tokens[: [*tokens, "("].index("(")]
+    if head[:1] != ["alter"] and ("as" in head or not {"table", "index"} & {*head[:3]}):
+        return []
+    for at in reversed(range(len(tokens) - 1)):
+        if tokens[at : at + 2] == ["default", "("]:
+            del tokens[at : _arguments(tokens, at + 1)[-1].stop + 1]
+    return [*calls_in(tokens)]
+
+
+def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
+    """Return a statement that means the same, in which no literal `'now'` can be mistaken for a call in `fixed`."""
+    names, places = {call.name for call in fixed}, spans(sql)
+    calls = [call for call in calls_in(words(sql)) if call.name in names]
+    found = [call.time_at for call in calls if lower(call.texts[WITHOUT_MODIFIERS[call.name] - 1] or "") == "now"]
+    for start, stop in (places[at] for at in sorted(found, reverse=True)):
+        sql = sql[:start] + _NOW + sql[stop:]
+    return sql
+
+
+def calls_in(tokens: list[str]) -> Iterator[Call]:
+    """Yield the calls with modifiers in the `words` of a text."""
+    for at, token in enumerate(tokens[:-1]):
+        if tokens[at + 1] == "(" and (plain := WITHOUT_MODIFIERS.get(name := token.strip('"`[]'))):
+            arguments = _arguments(tokens, at + 1)
+            if len(arguments) > plain:
+                yield Call(name, tuple(_text(tokens[each]) for each in arguments), arguments[plain - 1].start)
+
+
+def _arguments(tokens: list[str], opening: int) -> list[slice]:
+    """Return where the items are in the parentheses that begin at this token."""
+    found, start, depth = [], opening + 1, 0
+    for at in range(opening, len(tokens)):
+        depth += (tokens[at] == "(") - (tokens[at] == ")")
+        if not depth or (depth == 1 and tokens[at] == ","):
+            found.append(slice(start, at))
+            start = at + 1
+        if not depth:
+            return found
+    return [*found, slice(start, len(tokens))]
+
+
+def _text(tokens: list[str]) -> str | None:
+    return tokens[0][1:-1].replace("''", "'") if len(tokens) == 1 and tokens[0][0] == "'" else None

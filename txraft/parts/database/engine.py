@@ -1,0 +1,90 @@
+"""
+txraft's own instance of apsw, and so of SQLite. Import `apsw` from here, and nowhere else in this package.
+
+apsw and SQLite have state for the whole process: hooks for new connections, limits of memory, the meaning of a missing
+parameter, and mutexes. The program around an embedded server may use apsw, too. Its settings would change the results
+of commands, and a mutex that one of its threads holds would stay locked in a forked child. A second copy of the library
+shares none of that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Collection
+from importlib.machinery import ExtensionFileLoader
+from typing import TYPE_CHECKING, Any
+
+
+def _load() -> Any:
+    """Return a new instance of apsw, or the program's if this host loads no copy. :raises ModuleNotFoundError:"""
+    spec = importlib.util.find_spec("apsw")
+    if spec is not None and isinstance(spec.loader, ExtensionFileLoader):
+        for load in (_load_from_memory, _load_from_file):
+            with contextlib.suppress(OSError, ImportError, AttributeError):
+                return load(spec.loader.path)
+    return importlib.import_module("apsw")
+
+
+def _load_from_memory(library: str) -> Any:
+    """Only Linux can. The descriptor stays open, since the loader would take its next user for this library."""
+    return _load_copy(library, f"/proc/self/fd/{os.memfd_create('txraft-apsw')}")
+
+
+def _load_from_file(library: str) -> Any:
+    with tempfile.TemporaryDirectory(prefix="txraft-") as directory:
+        return _load_copy(library, os.path.join(directory, os.path.basename(library)))
+
+
+def _load_copy(library: str, path: str) -> Any:
+    shutil.copyfile(library, path)
+    loader = ExtensionFileLoader(f"{__name__}.apsw", path)
+    spec = importlib.util.spec_from_loader(loader.name, loader)
+    assert spec is not None
+    module = importlib.util.module_from_spec(spec)
+    loader.exec_module(module)
+    return module
+
+
+if TYPE_CHECKING:
+    import apsw as apsw
+else:
+    apsw = _load()
+
+_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+"""Those that have opened a connection."""
+_opening = threading.RLock()
+
+
+def connect(name: str, **options: Any) -> apsw.Connection:
+    """Open a connection. It gets none of the program's hooks, even if this instance is the program's."""
+    _threads.add(threading.current_thread())
+    if not apsw.connection_hooks:
+        return apsw.Connection(name, **options)
+    with _opening:
+        hooks, apsw.connection_hooks = apsw.connection_hooks, []
+        try:
+            return apsw.Connection(name, **options)
+        finally:
+            hooks += apsw.connection_hooks
+            apsw.connection_hooks = hooks
+
+
+def may_be_busy(own: Collection[apsw.Connection | None]) -> bool:
+    """Return whether another thread may be in SQLite, as for `load_backup`. This thread uses the connections `own`."""
+    this = threading.current_thread()
+    has_others = any(each in _threads for each in threading.enumerate() if each is not this)
+    return has_others or any(each not in own for each in apsw.connections())
+
+
+def take_all_locks() -> None:
+    """Take and release each of SQLite's global mutexes. In a forked child, this hangs if a thread has held one."""
+    with contextlib.closing(connect(":memory:")) as connection:
+        connection.execute("CREATE TABLE t AS SELECT random()")
+    apsw.vfs_names()
+    apsw.status(apsw.SQLITE_STATUS_PAGECACHE_USED)

@@ -1,0 +1,136 @@
+"""How values of Python become parameters, and how rows become objects. Clients import this, so it needs no apsw."""
+
+from __future__ import annotations
+
+import datetime as dt
+import enum
+import functools
+import struct
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.errors import DatabaseError, InvalidStatement
+
+_NATIVE = frozenset([type(None), bool, int, float, str, bytes])
+_OF_THE_CALLER = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
+"""`Connection` has always taken these for the statement's errors, so their texts are in the results of old entries."""
+_OF_THE_SERVER = (MemoryError, RecursionError)
+_BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
+
+
+# -- parameters
+
+
+class _Unfit(NamedTuple):
+    """Takes the place of a parameter that can't be read. It is an error only if the statement uses it."""
+
+    kind: str
+    problem: str
+
+
+def checked(parameters: Any) -> Any:
+    """Return a tuple or a dict of parameters, in which none can fail in a way that looks like this server's trouble."""
+    if type(parameters) is dict:
+        if _NATIVE.issuperset(map(type, parameters.values())):
+            return parameters
+        return {name: _checked(value) for name, value in parameters.items()}
+    return parameters if _NATIVE.issuperset(map(type, parameters)) else tuple(map(_checked, parameters))
+
+
+def _checked(value: Any) -> Any:
+    try:
+        if not isinstance(value, int | float | str | dt.date | None):
+            # This asks for the bytes as apsw does, and reads none.
+            struct.unpack_from("", value)
+    except _OF_THE_SERVER:
+        raise
+    except _OF_THE_CALLER:
+        return value
+    except Exception as error:
+        return _Unfit(type(value).__name__, f"{error}; pass bytes(...) of it")
+    return value
+
+
+def stored(number: int, value: object) -> Any:
+    """Return a parameter of a type that SQLite lacks as one that it has. :raises TypeError: there is none."""
+    try:
+        return _stored(number, value)
+    except (*_OF_THE_SERVER, *_OF_THE_CALLER):
+        raise
+    except Exception as error:
+        # The value's own code has raised it, such as that of its time zone.
+        return _stored(number, _Unfit(type(value).__name__, f"{type(error).__name__}: {error}"))
+
+
+def _stored(number: int, value: object) -> Any:
+    if isinstance(value, dt.datetime):
+        # In UTC, the order of the texts is that of the times. With a space, they compare with CURRENT_TIMESTAMP.
+        try:
+            return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat(" ")
+        except OverflowError:
+            raise DatabaseError(f"parameter {number} is outside of the years 1 to 9999 in UTC") from None
+    if isinstance(value, dt.date | dt.time):
+        return value.isoformat()
+    if isinstance(value, Decimal | UUID):
+        return str(value)
+    if isinstance(value, enum.Enum) and isinstance(value.value, int | str):
+        return value.value
+    if isinstance(value, _Unfit):
+        raise TypeError(f"parameter {number} is a {value.kind} that can't be read: {value.problem}")
+    raise TypeError(f"parameter {number} is a {type(value).__name__}; pass a number, a text, bytes, a date or None")
+
+
+# -- rows
+
+
+def converted(rows: list[Any], columns: tuple[str, ...], into: Any, is_exact: bool) -> list[Any]:
+    """
+    Return an object for each row.
+
+    :param is_exact: refuse the texts that msgspec reads as in JSON: Base64 for bytes, and `null` for None.
+    """
+    if len({*columns}) < len(columns):
+        raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
+    try:
+        for at, is_binary in _misread_columns(into, columns) if is_exact and rows else ():
+            for text in (row[at] for row in rows if type(row[at]) is str):
+                if is_binary:
+                    raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
+                if len(text) == 4 and text.lower() == "null":
+                    raise msgspec.ValidationError(f"`{columns[at]}` has the text {text!r}, and not NULL")
+        return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
+    except msgspec.ValidationError as error:
+        name = getattr(into, "__name__", into)
+        raise DatabaseError(f"a row with the columns {', '.join(columns)} is no {name}: {error}") from None
+
+
+@functools.lru_cache(maxsize=1024)
+def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, bool]]:
+    """Return each column whose field takes bytes or None, but no `str`: its number, and whether it takes bytes."""
+    found = []
+    records = _choices(kinds.type_info(into))
+    for at, column in enumerate(columns):
+        choices = [choice for record in records for field in _fields(record, column) for choice in _choices(field)]
+        if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in choices):
+            continue
+        is_binary = any(isinstance(each, _BINARY) for each in choices)
+        if is_binary or any(isinstance(each, kinds.NoneType) for each in choices):
+            found.append((at, is_binary))
+    return found
+
+
+def _fields(record: Any, column: str) -> Sequence[Any]:
+    if isinstance(record, kinds.DictType):
+        return [record.value_type]
+    return [field.type for field in getattr(record, "fields", ()) if field.encode_name == column]
+
+
+def _choices(kind: Any) -> list[Any]:
+    if isinstance(kind, kinds.Metadata):
+        return _choices(kind.type)
+    return [one for each in kind.types for one in _choices(each)] if isinstance(kind, kinds.UnionType) else [kind]
