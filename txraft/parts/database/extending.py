@@ -12,11 +12,10 @@ import functools
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-import apsw
-
 from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection
+from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.tokens import canonical, listed, lower, quoted, words
 
