@@ -69,6 +69,7 @@ RULES = {
     "admin.part_requests": "admin.answers admin.problems errors typed",
     "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
     "admin.operations.watching": "frontend",
+    "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors fingerprint libraries typed",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
     "node storage typed util",

@@ -19,6 +19,7 @@ import functools
 import gc
 import hashlib
 import importlib.util
+import itertools
 import os
 import sys
 import threading
@@ -31,6 +32,13 @@ from typing import Any
 import attrs
 
 from txraft.libraries import directory_of, locate, versions_of
+
+SUBMODULE = "_txraft_submodule"
+"""
+Lets a copy in the package v1 say what `import a.b` has said: `import v1.a.b as _txraft_submodule, v1.a as a`.
+
+No plain statement does that. Both have the same fingerprint.
+"""
 
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
@@ -55,6 +63,12 @@ class Module:
     is_package: bool
     data: bytes = attrs.field(repr=False)
     imports: frozenset[str] = frozenset()
+
+    @property
+    def relative_path(self) -> str:
+        """Where it belongs below an item of `sys.path`."""
+        _, dot, suffix = os.path.basename(self.path).partition(".")
+        return f"{self.name.replace('.', '/')}{'/__init__' if self.is_package else ''}{dot}{suffix}"
 
     @property
     def spec(self) -> ModuleSpec:
@@ -284,9 +298,10 @@ class _Project:
             except ImportError:
                 return []
         for alias in node.names:
-            if not package and not alias.asname:
+            if not package and (not alias.asname or hasattr(alias, "prefix_steps")):
                 # `import a.b.c` also gives access to what `a` and `a.b` define.
-                parents = [(name, self.find(name)) for name in with_packages(alias.name)[:-1]]
+                names = with_packages(alias.name)[getattr(alias, "prefix_steps", 0) : -1]
+                parents = [(name, self.find(name)) for name in names]
                 numbers += [self._link(name, each) for name, each in parents if each is not None and self.has(each)]
             name = f"{package}.{alias.name}" if package else alias.name
             module = self.find(name)
@@ -403,6 +418,8 @@ def _prune(tree: ast.Module) -> None:
     tree.body = [node for node in tree.body if not _is_main(node)]
     migrations = []
     for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            _join_submodules(node)
         if isinstance(node, _WITH_DOCSTRING):
             migrations += [each for each in node.body if _is_migration(each)]
             node.body = [each for each in node.body if not _is_migration(each) and not _is_text(each)]
@@ -411,6 +428,14 @@ def _prune(tree: ast.Module) -> None:
         if isinstance(node, ast.Import | ast.ImportFrom):
             node.names = [alias for alias in node.names if _bound_by(alias) not in unused]
     tree.body = [node for node in tree.body if getattr(node, "names", True)]
+
+
+def _join_submodules(node: ast.Import) -> None:
+    """Make one name of each pair with `SUBMODULE`."""
+    for alias, top in itertools.pairwise([*node.names]):
+        if alias.asname == SUBMODULE and alias.name.startswith(f"{top.name}."):
+            vars(alias).update(asname=top.asname, prefix_steps=top.name.count("."))
+            node.names.remove(top)
 
 
 def _is_main(node: ast.stmt) -> bool:

@@ -66,7 +66,6 @@ from txraft.typed.model.timers import NEVER, Dues, dues_of, earliest, waking_ord
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
-from txraft.typed.values.generics import class_of
 from txraft.typed.versions.additions import Added, Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switches, Switching, require_log_fit
@@ -161,7 +160,7 @@ class TypedStateMachine:
             transactions.serve()
         if self.txraft_files is not None:
             self.txraft_files.use(store_in(machine))
-        self._modules = {class_of(kind).__module__: class_of(self._lineage.newest).__module__}
+        self._modules = self._lineage.modules_of(kind)
         self._failing: set[object] = set()
         self._layout = layout_of(kind)
         self._own = self._lineage.schemas(kind)

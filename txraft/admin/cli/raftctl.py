@@ -31,6 +31,7 @@ COMMANDS = {
     "transfer": ("txraft.admin.cli.membership", "make another server the leader"),
     "check": ("txraft.admin.cli.replicas", "compare the states of all servers now"),
     "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs"),
+    "copy-code": ("txraft.admin.cli.copy_code", "copy your machine's modules for a migration"),
     "migrate": ("txraft.admin.cli.replicas", "try a failed migration again"),
     "snapshot": ("txraft.admin.cli.backup", "take a snapshot on a server now"),
     "backup": ("txraft.admin.cli.backup", "save the state of a running cluster to a file"),

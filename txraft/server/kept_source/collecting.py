@@ -16,7 +16,7 @@ import attrs
 from txraft.fingerprint import Code, Module, code_of, is_users, read_module, with_packages
 from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.libraries import locate
-from txraft.server.kept_source.copies import FORMAT, Manifest, Reference, path_in_copy
+from txraft.server.kept_source.copies import FORMAT, Manifest, Reference
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -65,7 +65,7 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         obstacle="" if reference else _obstacle(wanted),
         options=dict(sorted(options.items())),
         decimals=(context.prec, context.rounding, sorted(kind.__name__ for kind, on in context.traps.items() if on)),
-        files={name: path_in_copy(each) for name, each in sorted(source.modules.items()) if reference},
+        files={name: each.relative_path for name, each in sorted(source.modules.items()) if reference},
         home=(files[0].name, files[0].path),
         absent=sorted(source.absent),
     )

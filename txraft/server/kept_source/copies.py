@@ -79,12 +79,6 @@ class Copy:
     fingerprints: frozenset[str]
 
 
-def path_in_copy(module: Module) -> str:
-    """Return the relative path from which a module can be imported."""
-    _, dot, suffix = os.path.basename(module.path).partition(".")
-    return f"{module.name.replace('.', '/')}{'/__init__' if module.is_package else ''}{dot}{suffix}"
-
-
 def module_at(name: str, path: str, data: bytes = b"") -> Module:
     """Return the module in a file."""
     return Module(name, path, os.path.basename(path).startswith("__init__."), data)

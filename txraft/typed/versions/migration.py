@@ -18,6 +18,7 @@ from typing import Any, TypeVar, overload
 import attrs
 
 from txraft.errors import WrongVersion
+from txraft.fingerprint import code_of
 from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.model.machine import OWN_PARTS, is_machine
 from txraft.typed.model.parts import layout_of
@@ -132,6 +133,13 @@ class Lineage:
         """Return the schemas of one of these classes and of its parts, by path."""
         return self._schemas[machine]
 
+    def modules_of(self, machine: Any) -> dict[str, str]:
+        """Return the names by which clients know the modules of one of these classes, such as `bank` for `bank_v1`."""
+        own, newest, code = class_of(machine).__module__, class_of(self.newest).__module__, code_of(machine)
+        # `raftctl copy-code` puts the same prefix before each module.
+        prefix = own.removesuffix(newest) if own.endswith(f".{newest}") else ""
+        return {name: name.removeprefix(prefix) for name in (code.modules if code else ())} | {own: newest}
+
     def running(self, in_force: Mapping[str, Schema]) -> Any:
         """
         Return the class that runs the log while these schemas are in force: the oldest one that isn't too old.
@@ -147,8 +155,8 @@ class Lineage:
             if following is not None:
                 raise WrongVersion(
                     f"{following.name} reads {title_of(machine)}, which isn't the class that the data has. That must "
-                    f"be the file of version {version}, copied and unchanged. The difference: "
-                    f"{str(error).rpartition('. ')[0]}"
+                    "be an unchanged copy of the active code with all its modules, as `raftctl copy-code` makes it. "
+                    f"The difference: {str(error).rpartition('. ')[0]}"
                 ) from None
             older = [title_of(each) for each in self._classes if version_of(each) < version]
             if older and version < version_of(machine):
