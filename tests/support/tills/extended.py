@@ -10,3 +10,8 @@ class Till(first.Till):
     @query
     def sum(self) -> int:
         return self.total
+
+    @query
+    def all_receipts(self) -> dict[int, int]:
+        """Only this code has a docstring here."""
+        return self.receipts
