@@ -129,6 +129,29 @@ def test_a_watch_goes_on_when_its_server_goes_on_standby():
     assert watching.response.events == [{}, {"1": 1}]
 
 
+def test_a_call_that_waits_at_the_last_old_server_is_answered_before_that_one_stops():
+    site = Site()
+    site.deploy("s2", capped)
+    node = site.node("s3")
+    node.leave().addCallback(lambda _: (site.ports.factories["s3"].finish(), node.stopService()))
+    site.wait(node.why_not_serving)
+    assert site.ports.connect("s3").begin("POST", SELL, sale(amount=5000)).wait().json == 1000
+
+
+def test_a_standby_that_stops_keeps_its_links_for_a_slow_answer():
+    site, frames = Site(), []
+    site.ask("GET", RECEIPTS)
+    site.intercept(site.leader, lambda frame: frames.append(frame) or [])
+    client, stopped = site.begin("POST", SELL, sale()), []
+    site.ports.factories["s1"].finish()
+    site.node("s1").stopService().addCallback(stopped.append)
+    site.run(2)
+    for frame in frames:
+        site.node("s1").tunnels.receive(site.leader, frame.payload)
+    assert client.wait().json == 1
+    site.wait(lambda: stopped, 2)
+
+
 @pytest.mark.parametrize("key", [{}, {"Idempotency_Key": "k"}])
 def test_a_command_whose_answer_is_lost_runs_once(key):
     site = Site()

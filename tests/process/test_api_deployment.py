@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.support.deployed import LIMITED, OLD, deploy, stop
+from tests.support.deployed import LIMITED, deploy, stop
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
@@ -27,8 +27,8 @@ class Callers:
     """Threads that deposit 1 again and again, each into its own account, at any port in `ready`."""
 
     def __init__(self, stack, ready):
-        self.ready, self.answers, self.busy = ready, {"ann": [], "bob": []}, {}
-        self._lock, self._is_over = threading.Lock(), threading.Event()
+        self.ready, self.answers = ready, {"ann": [], "bob": []}
+        self._is_over = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=[name], daemon=True) for name in self.answers]
         stack.callback(self._is_over.set)
         for thread in self._threads:
@@ -36,18 +36,10 @@ class Callers:
 
     def _work(self, account):
         while not self._is_over.wait(0.002):
-            with self._lock:
-                port = self.busy[account] = random.choice(self.ready)
             try:
-                self.answers[account].append(deposit(port, account, 1))
+                self.answers[account].append(deposit(random.choice(self.ready), account, 1))
             except OSError as error:
                 self.answers[account].append((0, repr(error)))
-            del self.busy[account]
-
-    def drain(self, port):
-        with self._lock:
-            self.ready.remove(port)
-        wait_until(lambda: port not in [*self.busy.values()], "the port's last call has ended")
 
     def go_on(self):
         goals = [(answers, len(answers) + 20) for answers in self.answers.values()]
@@ -60,25 +52,20 @@ class Callers:
 
 
 def test_each_ready_server_gets_each_call_answered_during_a_rollout(tmp_path, stack):
-    """The last old server has no `api_port`, so only standbys take calls while it serves."""
+    """The old servers have no `api_port`, so only standbys take calls until the switch."""
+    ready, callers = [], None
     servers = deploy(tmp_path, stack)
-    ports = free_ports(3)
-    for server, port in zip(servers[:2], ports, strict=False):
-        stop(server)
-        server.start(OLD, "--set", f"api_port={port}")
-        server.wait_until_ready()
-    callers = Callers(stack, ports[:2])
-    for server, port in zip(servers, ports, strict=True):
-        callers.go_on()
-        if port in callers.ready:
-            callers.drain(port)
+    for server, port in zip(servers, free_ports(3), strict=True):
         stop(server)
         server.start(LIMITED, "--set", f"api_port={port}")
         server.wait_until_ready()
-        callers.ready.append(port)
-    callers.go_on()
+        ready.append(port)
+        if callers is None:
+            assert deposit(port, "cy", 1) == (200, 1)
+            callers = Callers(stack, ready)
+        callers.go_on()
     callers.end()
-    assert deposit(ports[0], "cy", 5000)[0] == 409
+    assert deposit(ready[0], "cy", 5000)[0] == 409
     for answers in callers.answers.values():
         assert answers == [(200, total) for total in range(1, len(answers) + 1)]
     assert not any("Traceback" in server.output for server in servers)

@@ -66,11 +66,12 @@ class Exchange(BaseExchange, http.Request):
     """
     A request on a connection of this server.
 
+    :ivar is_passed: whether it was passed to another server, or has waited for one.
     :ivar is_in_doubt: whether an earlier attempt to pass it on may have been executed.
     :ivar waiting: when it began to wait for a server that serves, and when there last was a leader; else None.
     """
 
-    is_streaming = is_in_doubt = False
+    is_streaming = is_passed = is_in_doubt = False
     waiting: tuple[float, float] | None = None
     _last_result = b""
 
@@ -302,6 +303,11 @@ class HttpConnection(Connection):
     def has_request(self) -> bool:
         """Whether a request is complete, so that further bytes must wait."""
         return self._exchange is not None
+
+    @property
+    def is_passing(self) -> bool:
+        """Whether the present request may need another server for its response."""
+        return self._exchange is not None and self._exchange.is_passed and not self._exchange.is_over
 
     def is_busy(self) -> bool:
         return self._wire.is_paused

@@ -113,16 +113,24 @@ class Passer:
     def take(self, exchange: Exchange, error: BaseException | None) -> bool:
         """Go on with a request that has failed because this server is on standby. Return False for other errors."""
         host = self._host
-        if not isinstance(error, Quarantined | OutcomeUnknown):
+        if not isinstance(error, Quarantined | OutcomeUnknown | Stopped):
             return False
         refusal = host.why_not_serving()
-        if not isinstance(refusal, Quarantined) or host.tunnels.is_too_old(refusal.leader_id or ""):
+        if isinstance(refusal, Quarantined):
+            leader_id = refusal.leader_id
+        elif refusal is not None and exchange.is_passed and host.tunnels.are_usable:
+            # The last server with the old code stops right after the switch, for which this request has waited.
+            leader_id = host.tunnels.other_leader_id
+        else:
             return False
+        if leader_id is not None and host.tunnels.is_too_old(leader_id):
+            return False
+        exchange.is_passed = True
         exchange.on_over = exchange.on_caught_up = exchange.on_users = None
         exchange.is_submitted = exchange.is_in_doubt
         if isinstance(error, OutcomeUnknown):
             self.begin_again(exchange, str(error), is_in_doubt=True)
-        elif refusal.leader_id is None or not self._route_to(refusal.leader_id).send(exchange, self._parts):
+        elif leader_id is None or not self._route_to(leader_id).send(exchange, self._parts):
             self.begin_again(exchange, str(refusal))
         return True
 

@@ -12,7 +12,7 @@ import base64
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TypeGuard
+from typing import Any, TypeGuard
 from urllib.parse import unquote
 
 from txraft.api.answers import SLICE_S, Answer, Watch
@@ -66,7 +66,10 @@ def listen(
     # Base64 makes bytes a third longer.
     limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S, connections=MAX_CONNECTIONS)
     protocol = partial(HttpConnection, handle=api.handle, pass_on=pass_on, uploading=set())
-    return host.listen(protocol, interface, port, limits=limits, has_users=True)
+    factory = host.listen(protocol, interface, port, limits=limits, has_users=True)
+    connections: Collection[Any] = factory.connections
+    host.tunnels.is_needed = lambda: any(each.is_passing for each in connections)
+    return factory
 
 
 class Turns:

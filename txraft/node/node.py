@@ -720,7 +720,7 @@ class RaftNode(Service):
         except Exception as error:
             self.fail_with(error)
             return
-        if self._server.phase is Phase.DRAINING and not self._has_requests:
+        if self._server.phase is Phase.DRAINING and not (self._has_requests or self.tunnels.is_needed()):
             self._note_drained()
 
     def _carry_out(self, raft: Raft) -> None:

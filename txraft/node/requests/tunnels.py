@@ -200,13 +200,26 @@ class Tunnels:
     The tunnels of one server: at most one to each member, and one from each.
 
     :ivar accept: gets each tunnel that another member opens. None: this server takes none.
+    :ivar is_needed: returns whether a client's request needs a tunnel. A server that stops keeps its links for it.
     """
 
     def __init__(self, server: LocalServer) -> None:
         self.accept: Callable[[Tunnel], object] | None = None
+        self.is_needed: Callable[[], bool] = lambda: False
         self._server = server
         self._opened: dict[str, Tunnel] = {}
         self._accepted: dict[str, Tunnel] = {}
+
+    @property
+    def are_usable(self) -> bool:
+        """Whether this server has links. One that stops has them while it answers pending requests."""
+        return self._server.live_raft() is not None
+
+    @property
+    def other_leader_id(self) -> str | None:
+        """The leader, unless that is this server or unknown."""
+        raft = self._server.live_raft()
+        return None if raft is None or raft.leader_id == raft.server_id else raft.leader_id
 
     def is_too_old(self, peer_id: str) -> bool:
         """Return whether a member is known to run a release without tunnels."""
