@@ -203,6 +203,24 @@ def test_a_follower_may_forward_if_the_client_cannot_reach_the_leader() -> None:
     assert len(client.requests) == 1
 
 
+def test_a_load_balancer_gets_every_other_attempt_if_no_member_can_be_reached() -> None:
+    """It leads to a standby each time. All members are still tried, since the address may be a single server's."""
+    client, members, attempts = Client("balancer:1"), ("a:1", "b:1", "c:1"), []
+    client.query()
+    client.run()
+    while len(attempts) < 8:
+        if not client.address:
+            client.sleep()
+            continue
+        attempts.append(client.address)
+        if client.address in members:
+            client.lose()
+        else:
+            client.welcome(members)
+            client.refuse(Reason.NOT_LEADER)
+    assert (attempts[::2], attempts[1:6:2]) == (["balancer:1"] * 4, [*members])
+
+
 def test_servers_that_send_the_client_to_each_other_are_asked_ever_less_often() -> None:
     client = Client(timeout_s=60)
     client.query()

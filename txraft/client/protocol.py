@@ -522,11 +522,24 @@ class ClientProtocol:
             return None
         address, self._leader = self._leader, ""
         if not self._may_follow(address, now):
-            known = dict.fromkeys([*self._members, *self._configured])
-            address = min(known, key=lambda each: self._tried.get(each, 0))
+            address = min(self._candidates(now), key=lambda each: self._tried.get(each, 0))
         self._tried[address] = max(self._tried.values(), default=0) + 1
         self._connection = _Connection(address, dead_at=now + CONNECT_S)
         return parse_address(address, None)
+
+    def _candidates(self, now: float) -> list[str]:
+        """
+        Return the addresses to choose from if no leader is known.
+
+        A configured address that is no member's may be a load balancer, and the only way to the servers. It may reach
+        another server each time. So it comes next whenever a member couldn't be reached.
+        """
+        last = max(self._tried, key=self._tried.__getitem__, default="")
+        if last in self._members and not self._may_follow(last, now):
+            others = [each for each in self._configured if each not in self._members and self._may_follow(each, now)]
+            if others:
+                return others
+        return [*dict.fromkeys([*self._members, *self._configured])]
 
     def _may_follow(self, leader: str, now: float) -> bool:
         """Whether this is the address of a leader that can be reached, as far as known."""
