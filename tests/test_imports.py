@@ -77,6 +77,7 @@ RULES = {
     "storage typed",
     "server.kept_source": "config.keys config.plugins core.log errors fingerprint interfaces libraries node seams "
     "server.machine_files server.plan storage.files storage.writer typed util",
+    "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors fingerprint frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed",

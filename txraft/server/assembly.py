@@ -44,6 +44,7 @@ from txraft.node.identity import restored_alone
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import Forker
 from txraft.server.machine_files import HoldingForker, MachineFiles, files_of
+from txraft.server.new_version import check_new_version
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
 from txraft.server.renewal import Renewal
@@ -103,7 +104,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
     try:
-        machine = plugin.build(config.machine_options)
+        machine, skipped = plugin.build(config.machine_options), check_new_version(plan)
         rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
         plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
@@ -135,7 +136,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (front_end, front_end_key),
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
-        (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *warnings()]), "data_dir"),
+        (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *skipped, *warnings()]), "data_dir"),
         (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
     )
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))

@@ -134,14 +134,15 @@ def check(plan: Plan) -> list[str]:
     from twisted.internet import reactor
 
     from txraft.server.check_config import check_fit
+    from txraft.server.new_version import check_new_version
 
     config, server = plan.config, _make_or_exit(plan, reactor)
     try:
         require_own_data(config, plan.plugin.name)
-        notes = check_fit(plan, server.node.machine)
+        notes, skipped = check_fit(plan, server.node.machine), check_new_version(plan)
     except ConfigError as error:
         raise SystemExit(str(error)) from None
-    warnings = [f"warning: {sentence}" for sentence in (*plan.warnings(), *server.warnings())]
+    warnings = [f"warning: {sentence}" for sentence in (*plan.warnings(), *skipped, *server.warnings())]
     return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings, *notes]
 
 

@@ -45,7 +45,7 @@ class Peeked:
                 yield from enumerate(run.commands, run.first_index)
 
 
-def peek(files: IFileSystem, paths: Paths) -> Peeked:
+def peek(files: IFileSystem, paths: Paths, with_log: bool = True) -> Peeked:
     """
     Return what is in a data directory; nothing if no server has used it.
 
@@ -53,7 +53,7 @@ def peek(files: IFileSystem, paths: Paths) -> Peeked:
     """
     for _ in range(ATTEMPTS):
         try:
-            return _peek(files, paths)
+            return _peek(files, paths, with_log)
         except FileNotFoundError as error:
             problem = StorageError(f"{error.filename}: missing")
         except StorageError as error:
@@ -61,7 +61,7 @@ def peek(files: IFileSystem, paths: Paths) -> Peeked:
     raise problem
 
 
-def _peek(files: IFileSystem, paths: Paths) -> Peeked:
+def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     syncs = Syncs(files, enabled=False)
     state = StateFile(files, syncs, paths.core_map_file).look()
     if state is None:
@@ -71,6 +71,8 @@ def _peek(files: IFileSystem, paths: Paths) -> Peeked:
         with closing(SnapshotFileReader(files, path)) as reader:
             found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)])
         last_index, last_term = last_entry_of(path)
+    if not with_log:
+        return found
     sequences = find_segments(files, paths.log_file)
     runs = Recovery(files, syncs, paths.log_file, state[0].incarnation, last_index + 1, repair=False).peek(sequences)
     if any(run.first_index <= last_index <= run.last_index and run.term != last_term for run in runs):

@@ -40,6 +40,11 @@ def invent_call(method: Callable[..., Any], rng: random.Random) -> bytes:
     return msgspec.msgpack.encode(_invent(kinds.type_info(call), rng, 0))
 
 
+def invent_value(kind: kinds.Type, rng: random.Random) -> Any:
+    """Return a random value for a field. A record in it is a dict, and each sequence is a list."""
+    return _invent(kind, rng, 0)
+
+
 def _invent(kind: Any, rng: random.Random, depth: int) -> Any:
     """Return a value that encodes as one of this type."""
 

@@ -867,8 +867,13 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     :raises WrongVersion: it can't. The message is the one of its start.
     :raises ValueError: the chunk or an entry isn't of a typed machine.
     """
+    active_schemas(machine, first_chunk, log)
+
+
+def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> dict[str, Schema]:
+    """Do what `require_fit` does. Return the schemas that are active after the log, by path; none for a new cluster."""
     head = _Head(0, 0, 0, None) if first_chunk is None else _heads.decode(first_chunk)
-    require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
+    return require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
 
 
 # To make a codec takes longer than all the rest of a new replica, and each test of a program makes one.

@@ -53,6 +53,7 @@ CHANGING_ALONE = {
 """Methods of containers that change them. The others count only if their result isn't used."""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
+_MAKERS = ("dataclasses", "msgspec")
 _DATA = (*CONSTANTS, list, dict, set)
 
 
@@ -116,6 +117,20 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
             if line not in lines and (advice := _advice(name)):
                 lines.add(line)
                 yield _at(function, line, f"uses {name}, which differs between servers; {advice}")
+
+
+def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
+    """Yield what an expression uses that differs between servers, also through functions. `space` has its globals."""
+    names, functions = vars(builtins) | space, []
+    for node in ast.walk(expression):
+        if isinstance(node, ast.Name | ast.Attribute):
+            root, _, rest = ast.unparse(node).partition(".")
+            if root in names and _advice(name := f"{_full_name(names[root])}.{rest}".rstrip(".")):
+                yield name
+            elif inspect.isfunction(value := names.get(root)) and value.__module__ not in _MAKERS:
+                functions.append(value)
+    used = (name for function in _helpers(functions) for _, name in _names(function))
+    yield from (name for name in used if _advice(name) and not name.startswith("the default"))
 
 
 def _advice(name: str) -> str:

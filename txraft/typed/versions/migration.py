@@ -199,6 +199,18 @@ def changed_results(machine: Any) -> Iterator[str]:
                 )
 
 
+def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
+    """Yield a warning for each migration of a class that takes over data of this version without one."""
+    new = version_of(machine)
+    for each in _migrations_in(machine) if version < new else ():
+        yield (
+            f"{each.name} won't run: it reads version {version_of(each.old)}, but the data has version {version}. "
+            f"Version {new} takes over that data unchanged. If the method is only for old backups, that is right. "
+            f"Otherwise, stop this deployment, and write a migration from version {version}; see "
+            "docs/migrations.md#remove-the-old-file"
+        )
+
+
 def _obstacles_of(machine: Any) -> Obstacles:
     return lambda old, new: new_store(machine).obstacles(old, new)
 

@@ -450,8 +450,8 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
 
 def require_log_fit(
     lineage: Lineage, in_force: InForce | None, switches: Switches, log: Iterable[tuple[int, bytes]]
-) -> None:
-    """See `txraft.typed.state_machine.require_fit`."""
+) -> dict[str, Schema]:
+    """Return the schemas that are active after the log, by path. See `txraft.typed.state_machine.require_fit`."""
     schemas = in_force.schemas if in_force else {}
     running = lineage.running(schemas) if schemas else lineage.newest
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
@@ -475,3 +475,4 @@ def require_log_fit(
             if upgrade.applies_to(schemas):
                 schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}
                 running = lineage.running(schemas)
+    return schemas

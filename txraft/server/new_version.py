@@ -1,0 +1,61 @@
+"""
+What a start says about a version that isn't active yet.
+
+A replay can't judge that, since it passes through versions that the cluster has left long ago. So this looks at the end
+of the log first.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from txraft.config.keys import Config
+from txraft.core.log import EntryKind
+from txraft.errors import ConfigError, StorageError, WrongVersion
+from txraft.server.plan import Plan
+from txraft.storage.peeking import peek
+from txraft.storage.stopped import Paths, ReadOnlyFiles
+from txraft.typed.lint.new_fields import require_equal_defaults
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import active_schemas
+from txraft.typed.versions.migration import lineage_of, skipped_migrations
+from txraft.typed.versions.schemas import Schema
+
+
+def check_new_version(plan: Plan) -> list[str]:
+    """
+    Return a warning for each migration that won't run.
+
+    :raises ConfigError: the servers would give a new field different values.
+    """
+    config, plugin = plan.config, plan.plugin
+    if not isinstance(plugin, TypedPlugin) or not (active := _outdated_schemas(plugin.machine, config)):
+        return []
+    running = lineage_of(plugin.machine).running(active)
+    try:
+        require_equal_defaults(running, active)
+    except WrongVersion as error:
+        where = config.places.get("state_machine", config.file)
+        raise ConfigError(f"the class doesn't fit the data in {config.data_dir}: {error}", where) from None
+    return [*skipped_migrations(running, active[""].version)]
+
+
+def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
+    """Return the active schemas by path, if the class has a higher version than one of them."""
+    own, active = lineage_of(machine).schemas(machine), dict[str, Schema]()
+    paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
+
+    def is_ahead(of: dict[str, Schema]) -> bool:
+        return any(each.version > (of[path].version if path in of else 1) for path, each in own.items())
+
+    # Mostly, the snapshot has the class's versions already. That spares a start a second reading of the log.
+    for with_log in (False, True):
+        if not is_ahead(active):
+            return {}
+        try:
+            data = peek(ReadOnlyFiles(), paths, with_log)
+            active = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+        except (StorageError, OSError, ValueError, WrongVersion):
+            # The start reports these itself.
+            return {}
+    return active if is_ahead(active) else {}

@@ -1,0 +1,171 @@
+"""
+Finds new fields whose default differs between servers, such as `default_factory=uuid4`.
+
+Each server gives a new field to the old records and the old calls by itself. So each would invent another id for one
+record. Once all records have the field, its default matters only to the code that makes a record.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import random
+import sys
+import textwrap
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec import inspect as kinds
+
+from txraft.errors import WrongVersion
+from txraft.typed.calls.methods import is_command, signature_of
+from txraft.typed.lint.determinism import ALLOWED, outside_names
+from txraft.typed.model.parts import layout_of
+from txraft.typed.random_calls import invent_value
+from txraft.typed.snapshots.digest import Fields, digest_of
+from txraft.typed.values.encoding import parts_of
+from txraft.typed.values.records import RECORD, Classes, classes_in, family_of, record_of
+from txraft.typed.versions.migration import Migration, lineage_of
+from txraft.typed.versions.schemas import Schema, types_in
+
+TRIALS = 8
+"""A default is computed so often, to see whether it stays the same."""
+
+
+def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
+    """
+    Check the fields that a class adds to the records of the active versions.
+
+    :raises WrongVersion: the servers would give one of them different values.
+    """
+    fields = Fields(active, lineage_of(machine).schemas(machine))
+    for kind in _stored_records(machine, active):
+        try:
+            known = fields.of(kind)
+        except TypeError:
+            continue  # The class is new, so it has no old records.
+        for name in record_of(kind).fields.values():
+            if name not in known and (why := why_varying(kind, name)):
+                raise WrongVersion(
+                    f"the field {kind.__name__}.{name} is new since version {active[''].version}, and {why}. So each "
+                    "server would give an old record another value. Use a constant default such as None, and let the "
+                    "command set the field from self.random or self.now. To fill it in old records, too, write a "
+                    "migration: see docs/deploy.md#migrations"
+                )
+
+
+def incomplete_calls(migration: Migration) -> list[str]:
+    """Return the commands whose old calls lack a field that each server would fill differently."""
+    before, found = layout_of(migration.old).methods, []
+    for name, method in layout_of(migration.new).methods.items():
+        if name in before and is_command(method):
+            old = {each.__name__: record_of(each).fields for each in _records_in(signature_of(before[name]).types)}
+            if any(
+                key not in old[kind.__name__] and why_varying(kind, field)
+                for kind in _records_in(signature_of(method).types)
+                if kind.__name__ in old
+                for key, field in record_of(kind).fields.items()
+            ):
+                found.append(name)
+    return found
+
+
+def _records_in(types: Iterable[Any]) -> list[type]:
+    return [kind for kind in classes_in(types) if family_of(kind) == RECORD]
+
+
+def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type]:
+    """Yield the classes whose objects can be in the attributes and the commands of the active versions."""
+    for path, schema in active.items():
+        part = layout_of(machine).parts[path]
+        held = [kind for name, kind in part.attributes.items() if name in schema.attributes]
+        sent = [
+            kind
+            for name, method in schema.methods.items()
+            if method.is_command
+            for kind in signature_of(part.methods[name]).types[: len(method.parameters)]
+        ]
+        yield from (declared := _records_in([*held, *sent]))
+        holds_any = any(isinstance(each, kinds.AnyType) for kind in held for each in parts_of(kind))
+        others = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
+        yield from (kind for kind in sorted(others, key=repr) if holds_any or issubclass(kind, (*declared,)))
+
+
+def why_varying(kind: type, name: str) -> str:
+    """Return why a field gets other values on other servers if the data lacks it. Empty if nothing suggests that."""
+    # A date or an id of the process stays the same from one trial to the next, so the source counts, too.
+    for used in _outside_names(kind, name, {kind}):
+        return f"its value comes from {used}"
+    about = record_of(kind)
+    if about.has_default(name) and _varies(lambda: about.default(name)):
+        return "its default_factory returns another value each time"
+    if about.has_post_init and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
+        return "__post_init__ gives it another value each time"
+    return ""
+
+
+def _varies(make: Callable[[], object]) -> bool:
+    # The user's code may raise anything for invented values, and a digest doesn't know each type.
+    with contextlib.suppress(Exception):
+        return len({digest_of(make(), lambda count: None) for _ in range(TRIALS)}) > 1
+    return False
+
+
+def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
+    """Return a function that gives the field to an invented old record, as a restore does, and returns its value."""
+    about = record_of(kind)
+
+    def complete() -> object:
+        [record], rng = about.make(1), random.Random(seed)
+        kept = [each for each in about.fields.values() if each != name]
+        about.unset([record], name)
+        about.set_default([record], name)
+        for field in kinds.type_info(kind).fields:  # type: ignore[attr-defined]
+            if field.name != name:
+                about.set([record], field.name, [invent_value(field.type, rng)])
+        about.complete([record], kept)
+        return getattr(record, name, msgspec.UNSET)
+
+    return complete
+
+
+def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
+    """Yield what the statements that set a field use of the outside world. `seen` has the classes on the way here."""
+    for base in kind.__mro__:
+        if name not in inspect.get_annotations(base) and "__post_init__" not in vars(base):
+            continue
+        space = vars(sys.modules[base.__module__]) if base.__module__ in sys.modules else {}
+        for value in _assigned(base, name):
+            yield from outside_names(value, space)
+            inner = [space.get(each.id) for each in ast.walk(value) if isinstance(each, ast.Name)]
+            for other in inner:
+                if isinstance(other, type) and family_of(other) == RECORD and other not in seen and _is_bare(value):
+                    for field in record_of(other).fields.values():
+                        yield from _outside_names(other, field, {*seen, other})
+
+
+def _is_bare(value: ast.expr) -> bool:
+    """Return whether an expression is `field(default_factory=Name)`, which leaves each field of `Name` its default."""
+    keywords = value.keywords if isinstance(value, ast.Call) else []
+    return any(each.arg == "default_factory" and isinstance(each.value, ast.Name) for each in keywords)
+
+
+def _assigned(kind: type, name: str) -> Iterator[ast.expr]:
+    """Yield the expressions that a class body and its `__post_init__` assign to a field. Nothing without source."""
+    try:
+        source = textwrap.dedent(inspect.getsource(kind))
+        body = ast.parse(source).body[0].body  # type: ignore[attr-defined]
+    except (OSError, TypeError, SyntaxError, AttributeError):
+        return
+    lines = source.splitlines()
+    finishers = [each for each in body if isinstance(each, ast.FunctionDef) and each.name == "__post_init__"]
+    for node in [*body, *(inner for each in finishers for inner in ast.walk(each))]:
+        match node:
+            case (
+                ast.AnnAssign(ast.Name(target) | ast.Attribute(ast.Name(), target), _, ast.expr() as value)
+                | ast.Assign([ast.Attribute(ast.Name(), target)], value)
+                | ast.Call(ast.Attribute(_, "__setattr__" | "force_setattr"), [_, ast.Constant(target), value])
+            ) if target == name and not any(ALLOWED in each for each in lines[node.lineno - 1 : node.end_lineno]):
+                yield value
