@@ -42,7 +42,7 @@ RULES = {
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
-    "typed.model.parts typed.values.generics",
+    "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors fingerprint interfaces",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",

@@ -27,6 +27,7 @@ from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.model.machine import name_parts
+from txraft.typed.model.numbering import Numbering
 from txraft.typed.values.generics import class_of
 
 M = TypeVar("M")
@@ -94,7 +95,7 @@ def connect(
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
-    return proxy_for(machine, _Client(servers, timeout, tls_dir, (user, password)))
+    return proxy_for(machine, _Client(servers, timeout, tls_dir, (user, password), Numbering.of(machine)))
 
 
 def disconnect(client: object) -> None:
@@ -229,7 +230,14 @@ class _Client:
     uWSGI, fork without Python's hooks.
     """
 
-    def __init__(self, servers: str, timeout_s: float, tls_dir: str | None, login: tuple[str, str] = ("", "")) -> None:
+    def __init__(
+        self,
+        servers: str,
+        timeout_s: float,
+        tls_dir: str | None,
+        login: tuple[str, str] = ("", ""),
+        numbering: Numbering | None = None,
+    ) -> None:
         self.servers = servers
         self.timeout_s = timeout_s
         self.tls = make_context(tls_dir)
@@ -240,22 +248,23 @@ class _Client:
         self._unsent = b""
         self._unshared_s = UNSHARED_S
         self.is_closed = False
-        self._begin()
+        self._begin(numbering or Numbering())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled, (self.servers, self.timeout_s, self._tls_dir, self.login)
+        return _unpickled, (self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol.numbering)
 
     def twin(self) -> _Client:
         """Return a client with the same settings, and a connection of its own. It is for one thread."""
         twin = object.__new__(_Client)
         vars(twin).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
-        twin._begin()
+        twin._begin(self._protocol.numbering)
         return twin
 
-    def _begin(self) -> None:
+    def _begin(self, numbering: Numbering) -> None:
         """Begin without a connection, a session and calls."""
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
+        self._protocol.numbering = numbering
         self._twins = Twins(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
         self._helping = self._twins.twin()
         if self.is_closed:
@@ -279,7 +288,7 @@ class _Client:
         if self._pid != os.getpid():
             with self._lock:
                 if self._pid != os.getpid():
-                    self._begin()
+                    self._begin(self._protocol.numbering)
 
     # -- in any thread
 

@@ -16,6 +16,7 @@ from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.wire import digest
 from txraft.typed.model.machine import name_parts
+from txraft.typed.model.numbering import Numbering, marked
 from txraft.typed.model.parts import layout_of, original
 
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
@@ -137,6 +138,7 @@ class Driver:
         login: tuple[str, str] = ("", ""),
     ) -> None:
         self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login)
+        self.protocol.numbering = Numbering.of(machine)
         self.seconds = seconds
         self.link: Link | None = None
         self.pid: int | None = os.getpid()
@@ -181,8 +183,10 @@ class Driver:
         method = self.methods[method]
         request, own = encode_call(method, args, kwargs), self.own_reads
         bound_ms = 0 if own is None or seen is not None else max_age_ms(method)
-        if bound_ms and own is not None and (outcome := own.outcome(request, bound_ms)):
-            return self._answer(on_outcome, outcome, own.must_yield)
+        if bound_ms and own is not None:
+            outcome = own.outcome(marked(request, self.protocol.numbering.mark_of(request)), bound_ms)
+            if outcome:
+                return self._answer(on_outcome, outcome, own.must_yield)
         call_id = begin(self.protocol, method, request, seen, self.seconds())
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:

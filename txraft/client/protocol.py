@@ -71,6 +71,7 @@ from txraft.typed.calls.wire import (
     encode,
     encode_all,
 )
+from txraft.typed.model.numbering import Numbering, marked
 
 TIMEOUT_S = 30.0
 """How long a call may take, unless the user says otherwise."""
@@ -168,6 +169,7 @@ class _Call(msgspec.Struct, eq=False):
     A pack is a command that only the session and the connection know. Its members have the callers and the deadlines.
 
     :ivar seen: for a watch, the digest of the outcome that the caller knows.
+    :ivar mark: the one that `body` has; see `txraft.typed.model.numbering`.
     :ivar max_age_ms: for a stale query, its bound; else 0.
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
@@ -184,6 +186,7 @@ class _Call(msgspec.Struct, eq=False):
     deadline: float
     seen: bytes = b""
     narrow: Narrow | None = None
+    mark: int = 0
     is_unchanged: bool = False
     session: _Session | None = None
     sequence: int = 0
@@ -357,6 +360,8 @@ class ClientProtocol:
         self._why_closed = ""
         self.home: Callable[[], str] = str
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
+        self.numbering = Numbering()
+        """A driver that has the machine's class replaces this."""
 
     # -- what the driver reports
 
@@ -397,6 +402,9 @@ class ClientProtocol:
     def _begin(self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"") -> int:
         call_id = next(self._ids)
         call = self._calls[call_id] = _Call(call_id, kind, body, now + self._timeout_s, seen, narrow)
+        if self.numbering.marks:
+            call.mark = self.numbering.mark_of(body)
+            call.body = marked(body, call.mark)
         self._needs_leader = True
         if self._why_closed:
             self._stop_waiting(call, self._why_closed)
@@ -438,6 +446,7 @@ class ClientProtocol:
     def learn_from(self, other: ClientProtocol) -> None:
         """Know the servers that another client of the same cluster knows. That one may run in another thread."""
         self._cluster_id, self._members = other._cluster_id, [*other._members]
+        self.numbering = other.numbering
         if (connection := other._connection) is not None and connection.welcome is not None:
             self._leader = other._leader or connection.address
 
@@ -598,7 +607,7 @@ class ClientProtocol:
                 connection.remove(call)
                 return ""
             connection.remove(call)
-            if not (reply.methods and self._send_narrowed(call, reply.methods, now)):
+            if not (reply.methods and self._send_narrowed(call, reply, now)):
                 self._end(call, reply.outcome)
             return ""
         if isinstance(reply, Refused):
@@ -636,12 +645,16 @@ class ClientProtocol:
                 self._end(call, outcome)
         self._send_again(members)
 
-    def _send_narrowed(self, call: _Call, methods: bytes, now: float) -> bool:
+    def _send_narrowed(self, call: _Call, refusal: Result, now: float) -> bool:
         """Send a call again that the version in force has refused. Return False if that version has no such call."""
         narrow, call.narrow = call.narrow, None
-        body = narrow(call.body, methods) if narrow is not None and not call.is_over else b""
-        if not body:
+        plain = marked(call.body, call.mark)
+        if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}):
             return False
+        mark, body = self.numbering.mark_of(plain), narrow(plain, refusal.methods) if narrow is not None else b""
+        if not body and mark == call.mark:
+            return False
+        body, call.mark = marked(body or plain, mark), mark
         # This is another command, so it needs another sequence. The first one did nothing.
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)

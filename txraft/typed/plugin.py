@@ -22,7 +22,7 @@ from txraft.typed.random_calls import invent_call
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import classes_in
-from txraft.typed.versions.migration import changed_results, lineage_of
+from txraft.typed.versions.migration import changed_results, lineage_of, renumbered_enums
 from txraft.typed.versions.schemas import methods_of, types_of
 
 
@@ -65,7 +65,7 @@ class TypedPlugin(Plugin):
         """Return a warning for each likely mistake in the class."""
         try:
             found = doubts(self.machine, classes_in(types_of(self.machine)))
-            return [*found, *changed_results(self.machine), *surprises(self.machine)]
+            return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.
             return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]

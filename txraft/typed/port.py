@@ -349,13 +349,7 @@ class ClientConnection(Connection):
         if type(outcome) is bytes and len(outcome) <= MAX_RESULT_BYTES and outcome[:1] != b"?":
             return Result(request_id, outcome)
         if isinstance(outcome, bytes) and outcome.startswith(b"?"):
-            servers = self.host.outdated_servers()
-            # The server doesn't know the version of the client's class.
-            advice = f"upgrade {', '.join(servers)}" if servers else "repeat the call soon"
-            text = f". If your class has a later version, {advice}. Otherwise, use the servers' class"
-            if not (self.host.takes_packs or self.host.all_have_this_release()):
-                text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
-            return Result(request_id, outcome + text.encode(), getattr(self._machine, "methods_in_force", bytes)())
+            return self._unknown_call(request_id, outcome)
         if isinstance(outcome, Session):
             return Opened(request_id, outcome.id, self.host.settings.max_session_answers)
         if isinstance(outcome, Failure | Exception):
@@ -366,6 +360,21 @@ class ClientConnection(Connection):
             why = f"the result has {len(outcome)} bytes, and the limit is {MAX_RESULT_BYTES}"
             return Refused(request_id, Reason.RESULT_LOST, why)
         return Result(request_id, outcome)
+
+    def _unknown_call(self, request_id: int, outcome: bytes) -> Result:
+        """Return the reply to a call that the active version lacks, with what the client needs for another attempt."""
+        servers, machine = self.host.outdated_servers(), self._machine
+        # The server doesn't know the version of the client's class.
+        advice = f"upgrade {', '.join(servers)}" if servers else "repeat the call soon"
+        text = f". If your class has a later version, {advice}. Otherwise, use the servers' class"
+        if not (self.host.takes_packs or self.host.all_have_this_release()):
+            text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
+        if not hasattr(machine, "marks_in_force"):
+            return Result(request_id, outcome + text.encode())
+        version, marks = machine.marks_in_force()
+        if marks:
+            text += ". A call with an enum that a migration has renumbered also needs txraft 0.5 in the client"
+        return Result(request_id, outcome + text.encode(), machine.methods_in_force(), version, marks or None)
 
     def _refusal(self, request_id: int, failure: Failure) -> Refused:
         error = failure.value

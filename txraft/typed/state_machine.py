@@ -47,6 +47,7 @@ from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.calls.packs import calls_in, encode_outcomes
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
 from txraft.typed.counts import BugLog, Count
+from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
 from txraft.typed.model.machine import IN_PACK, OF_ENTRY, Machine, has_store, lost_timers, make
 from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in, set_state, state_of
@@ -143,7 +144,7 @@ class TypedStateMachine:
             fingerprinted(each.old)
         stored = [*filter(has_store, [machine, *(each.old for each in self._lineage.migrations)])]
         self.txraft_files = Files(new_store(stored[0]).descriptors) if stored else None
-        self.switching = Switching(self, self._lineage)
+        self.switching = Switching(self, self._lineage, incomplete_calls)
         self.floor = Floor()
         self.txraft_additions = Additions()
         self._use(machine, made)
@@ -527,6 +528,10 @@ class TypedStateMachine:
         return METHODS.encode(
             {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
         )
+
+    def marks_in_force(self) -> tuple[int, dict[str, int]]:
+        """Return the active version and the marks of its methods, for `txraft.typed.model.numbering`."""
+        return self.version_in_force, self.in_force.marks if self.in_force else {}
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
         in_force = self.in_force

@@ -341,7 +341,7 @@ class Migrations:
         if switching.problem and not is_changing:
             return Reason("migration_failed", _failed(switching))
         if lacking := self._lacking(raft, switching):
-            why = f"until {', '.join(lacking)} runs the same code as this server, with txraft 0.4 or later"
+            why = f"until {', '.join(lacking)} runs the same code and the same release of txraft as this server"
         else:
             why = f"until {', '.join(self._unready(raft)) or 'the leader'} is ready"
         return Reason("migration_waits", f"The {switching.title} waits {why}.", grace_s=math.inf)

@@ -356,6 +356,14 @@ class _Loop(Generic[T]):
         """Return what `Jobs.claim_next` does. :raises _Undeliverable:"""
         try:
             return await self._call_claim(done, count, with_payload=True)
+        except UpgradePending as error:
+            if not await self.remote.is_active(self._jobs.finish):
+                raise
+            # The active class numbers an enum in the payloads differently, so it refuses each call that returns one.
+            self._old_until = clock()
+            for job_id, token in done:
+                await self.remote.call(self._jobs.finish, job_id, token)
+            raise _Undeliverable(error) from None
         except Exception as error:
             if not self._may_be_of_payload(error):
                 raise

@@ -68,6 +68,7 @@ class MethodInfo:
     :ivar function: for `txraft.typed.calls.methods`.
     :ivar older: for `txraft.typed.calls.narrowing`, if the active version has other parameters than this server's
         class.
+    :ivar mark: see `txraft.typed.model.numbering`.
     """
 
     name: str
@@ -78,6 +79,7 @@ class MethodInfo:
     result: Any
     function: Callable[..., Any]
     older: bytes = b""
+    mark: int = 0
 
     @property
     def summary(self) -> str:
@@ -142,7 +144,8 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
         active = in_force.schemas[path].methods if in_force else None
         for name in _in_source_order(part):
             if not name.startswith(LEADER) and (active is None or name in active):
-                methods[part.full(name)] = _method(part, name, active[name].parameters if active else None)
+                mark = in_force.marks.get(part.full(name), 0) if in_force else 0
+                methods[part.full(name)] = _method(part, name, active[name].parameters if active else None, mark)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
     return MachineInfo(class_of(kind).__name__, own_doc(class_of(kind)), replica.version_in_force, methods, classes)
 
@@ -152,7 +155,7 @@ def _in_source_order(part: Part) -> list[str]:
     return sorted(part.methods, key=lambda name: order.index(name) if name in order else len(order))
 
 
-def _method(part: Part, name: str, active: tuple[Parameter, ...] | None) -> MethodInfo:
+def _method(part: Part, name: str, active: tuple[Parameter, ...] | None, mark: int) -> MethodInfo:
     function, full = part.methods[name], part.full(name)
     about = signature_of(function)
     active = about.parameters if active is None else active
@@ -171,7 +174,7 @@ def _method(part: Part, name: str, active: tuple[Parameter, ...] | None) -> Meth
     older = b"" if is_same else METHODS.encode({full: (about.is_command, active)})
     result = typing.get_type_hints(function, include_extras=True).get("return", Any)
     doc = inspect.cleandoc(function.__doc__ or "")
-    return MethodInfo(full, part.path, about.is_command, doc, parameters, result, function, older)
+    return MethodInfo(full, part.path, about.is_command, doc, parameters, result, function, older, mark)
 
 
 def own_doc(kind: type) -> str:

@@ -16,6 +16,7 @@ from txraft.typed.json.description import MethodInfo, ParameterInfo, quoted, sug
 from txraft.typed.json.json_types import Mismatch, from_json, from_text
 from txraft.typed.json.json_values import dumps, printable, readable
 from txraft.typed.model.machine import EPOCH
+from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import LEADER
 from txraft.typed.values.encoding import Codec, is_deep
 
@@ -82,7 +83,7 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
             raise WrongArguments(f"{each.name} is missing, for {method.signature}", each.name)
     call = _encode(method, values)
     # If the active version lacks one of the values, the servers say so.
-    return (method.older and narrow(method.function, call, method.older)) or call
+    return marked((method.older and narrow(method.function, call, method.older)) or call, method.mark)
 
 
 def arguments_from_texts(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import inspect
 import random
 import sys
@@ -56,6 +57,7 @@ def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
                 )
 
 
+@functools.cache
 def incomplete_calls(migration: Migration) -> list[str]:
     """Return the commands whose old calls lack a field that each server would fill differently."""
     before, found = layout_of(migration.old).methods, []

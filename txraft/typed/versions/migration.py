@@ -21,6 +21,7 @@ from txraft.errors import WrongVersion
 from txraft.fingerprint import code_of
 from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.model.machine import OWN_PARTS, is_machine
+from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import layout_of
 from txraft.typed.model.stores import new_store
 from txraft.typed.values.generics import class_of
@@ -197,6 +198,17 @@ def changed_results(machine: Any) -> Iterator[str]:
                     f"{version_of(each.old)}. A client with the other class can't read the result, although its call "
                     "has run; give the command a new name"
                 )
+
+
+def renumbered_enums(machine: Any) -> Iterator[str]:
+    """Yield a warning for each migration after which the same JSON means another member of an enum."""
+    for each in _migrations_in(machine):
+        if names := [name for name in renumbered(each.old, machine) if "." not in name]:
+            yield (
+                f"{each.name} gives members of an enum other values than in version {version_of(each.old)}. Typed "
+                f"clients with the other class get UpgradePending from {', '.join(names)}. But HTTP has only the "
+                "values, so an old client would mean another member there; if you have one, rename these methods"
+            )
 
 
 def skipped_migrations(machine: Any, version: int) -> Iterator[str]:

@@ -15,7 +15,7 @@ import contextlib
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
@@ -26,6 +26,7 @@ from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SWITCH, UPGRADE
 from txraft.typed.model.machine import Machine, has_store
+from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, transactions_of
 from txraft.typed.snapshots.digest import METHOD
@@ -46,18 +47,22 @@ MAX_PROBLEM = 600
 _LENGTH_BYTES = 4
 
 
-class Begin(msgspec.Struct, frozen=True, tag="begin"):
+class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
     """
     An entry that begins a migration.
 
     :ivar after: the versions that it replaces, by path. If others are in force, the entry has no effect.
     :ivar schemas: those of the new class and of its parts, by path.
     :ivar offer: see `Switching`.
+    :ivar renumbered: the methods that get a mark, see `txraft.typed.model.numbering`.
+    :ivar incomplete: the commands whose old calls lack a field that each server would fill differently.
     """
 
     after: dict[str, int]
     schemas: dict[str, Schema]
     offer: str
+    renumbered: list[str] = []
+    incomplete: list[str] = []
 
 
 class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
@@ -103,14 +108,18 @@ class Switching:
     """
     The migrations of one replica. See `txraft.node.deployments.migrations.Switching` for what the node uses.
 
+    :param incomplete: returns `Begin.incomplete` for a migration.
     :ivar state: the replicated part.
     """
 
     _log = Logger()
 
-    def __init__(self, replica: TypedStateMachine, lineage: Lineage) -> None:
+    def __init__(
+        self, replica: TypedStateMachine, lineage: Lineage, incomplete: Callable[[Migration], list[str]]
+    ) -> None:
         self._replica, self._lineage = replica, lineage
-        self._offers = {each: _offer_of(each, lineage.schemas(each.new)) for each in lineage.migrations}
+        self._closed = {each: (renumbered(each.old, each.new), incomplete(each)) for each in lineage.migrations}
+        self._offers = {each: _offer_of(each, lineage.schemas(each.new), it) for each, it in self._closed.items()}
         self.old_files = ", ".join(dict.fromkeys(title_of(each.old).rpartition(".")[0] for each in lineage.migrations))
         self.state = Switches()
         self._attempt: Attempt | None = None
@@ -159,7 +168,10 @@ class Switching:
     def begin(self) -> bytes:
         due = self._due
         assert due is not None
-        return SWITCH + _entries.encode(Begin(self._replica.versions(), self._lineage.schemas(due.new), self.offer))
+        return SWITCH + _entries.encode(self._begin(due))
+
+    def _begin(self, due: Migration) -> Begin:
+        return Begin(self._replica.versions(), self._lineage.schemas(due.new), self.offer, *self._closed[due])
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
@@ -225,8 +237,7 @@ class Switching:
             if (upgrade := replica.next_upgrade(Level.V0_3, True)) is not None:
                 replica.apply(replica.position[0], [upgrade], replica.position[1])
             elif (due := self._due) is not None:
-                begin = Begin(replica.versions(), self._lineage.schemas(due.new), self.offer)
-                attempt = Attempt(replica, due, Pending(replica.position, begin))
+                attempt = Attempt(replica, due, Pending(replica.position, self._begin(due)))
                 attempt.run()
                 replica.become(attempt.successor)
             else:
@@ -243,7 +254,7 @@ class Attempt:
     def __init__(self, replica: TypedStateMachine, migration: Migration, pending: Pending) -> None:
         assert replica.in_force is not None
         self._replica, self._migration, self._position = replica, migration, pending.position
-        self._in_force = after_switch(replica.in_force, pending.begin.schemas)
+        self._in_force = after_switch(replica.in_force, pending.begin)
         self._pid = os.getpid()
         self._machines = [(replica.machine, migration.old)]
         self.digest = self.problem = ""
@@ -376,12 +387,14 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
     return progress
 
 
-def _offer_of(migration: Migration, schemas: Mapping[str, Schema]) -> str:
+def _offer_of(migration: Migration, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
     code = fingerprinted(migration.new)
     text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
     # A new part begins with the leader's revision, so all members must have that. Release 0.4 has none above 2.
     if (revision := max(each.revision for each in schemas.values())) > 2:
         text += f" {revision}"
+    # Release 0.4 would ignore these fields of the `Begin`. With another offer, the migration waits until it has gone.
+    text += repr(closed) if any(closed) else ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -420,19 +433,21 @@ def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
 # -- calls
 
 
-def after_switch(before: InForce, schemas: Mapping[str, Schema]) -> InForce:
+def after_switch(before: InForce, begin: Begin) -> InForce:
     """Return what is in force when a migration has replaced `before`. Old calls stay if the new class accepts them."""
-    new = follow(None, schemas[""], before.level, {path: each for path, each in schemas.items() if path})
+    schemas, closed = begin.schemas, {*begin.renumbered, *begin.incomplete}
     methods = [
         {full_name(path, name): method for path, each in side.items() for name, method in each.methods.items()}
         for side in (before.schemas, schemas)
     ]
-    kept = set()
+    kept = []
     for tag in before.calls:
         name, count, _ = tag.split("/")
-        if name in methods[1] and _accepts(methods[1][name], methods[0][name], int(count)):
-            kept.add(tag)
-    return msgspec.structs.replace(new, calls=sorted({*new.calls, *kept}))
+        if name in methods[1] and name not in closed and _accepts(methods[1][name], methods[0][name], int(count)):
+            kept.append(tag)
+    marks = before.marks | dict.fromkeys(begin.renumbered, schemas[""].version)
+    parts = {path: each for path, each in schemas.items() if path}
+    return follow(msgspec.structs.replace(before, calls=kept, marks=marks), schemas[""], before.level, parts)
 
 
 def _accepts(new: Method, old: Method, count: int) -> bool:

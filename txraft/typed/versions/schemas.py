@@ -22,6 +22,7 @@ from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import Parameter, is_command, signature_of, tags_of
 from txraft.typed.model.machine import Machine
+from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import Part, full_name, layout_of
 from txraft.typed.model.parts import methods_of as methods_of
 from txraft.typed.model.revisions import REVISION, revision_of
@@ -111,12 +112,14 @@ class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
         are included, because old clients still use them.
     :ivar level: the `Level` of calls, outcomes and snapshots.
     :ivar parts: the schema of each part, by path. Their calls are in `calls`.
+    :ivar marks: by the name of a method with its path; see `txraft.typed.model.numbering`.
     """
 
     schema: Schema
     calls: list[str]
     level: int = Level.V0_2.value
     parts: dict[str, Schema] = {}
+    marks: dict[str, int] = {}
 
     @property
     def schemas(self) -> dict[str, Schema]:
@@ -187,14 +190,15 @@ def follow(
     before: InForce | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
 ) -> InForce:
     """Return what is in force when `schema` and the schemas of these parts have replaced `before`."""
+    marks = before.marks if before else {}
     calls = {
-        tag
+        marked(tag.encode(), marks.get(full_name(path, name), 0)).decode()
         for path, each in {"": schema, **(parts or {})}.items()
         for name, method in each.methods.items()
         for tag in tags_of(full_name(path, name), method.parameters).values()
     }
     level = int(max(level, before.level if before else 0))
-    return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}))
+    return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}), marks)
 
 
 def require_all_compatible(

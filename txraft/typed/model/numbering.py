@@ -1,0 +1,120 @@
+"""
+Calls across a migration that gives the members of an enum other values.
+
+Arguments and results carry a member's value, and a tag only covers the set of values. So a client with the other class
+would send PAID, and the servers would read CANCELLED. To prevent that, such a migration gives each method with that
+enum a *mark*: the version that it activates. From then on, the mark is part of the method's tags.
+
+The marks are replicated state, since a class forgets them when its migration is removed. A refusal tells them to the
+client, which sends its call again if its class has the same numbers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import functools
+import inspect
+import re
+import typing
+import zlib
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+
+from txraft.typed.calls.methods import name_of_call
+from txraft.typed.model.machine import Machine, is_machine
+from txraft.typed.model.parts import layout_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import classes_in
+
+_CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
+
+
+def marked(call: bytes, mark: int) -> bytes:
+    """Return a call or a tag with a mark. The same mark removes it again, and 0 changes nothing."""
+    if not mark:
+        return call
+    mask = zlib.crc32(b"%d" % mark)
+    return _CHECKSUM.sub(lambda found: b"%s%08x" % (found[1], int(found[2], 16) ^ mask), call, count=1)
+
+
+def renumbered(old: Any, new: Any) -> list[str]:
+    """Return the methods of two classes whose arguments or results have a member of an enum with two values."""
+    before, after = layout_of(old).methods, layout_of(new).methods
+    return [name for name in after if name in before and _differ(_enums_of(before[name]), _enums_of(after[name]))]
+
+
+def _enums_of(method: Callable[..., Any]) -> dict[str, Any]:
+    found = classes_in(typing.get_type_hints(method).values())
+    return {kind.__qualname__: kind for kind in found if issubclass(kind, enum.Enum)}
+
+
+def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+    # An enum may get another name, too.
+    renamed = [kind for name, kind in new.items() if name not in old]
+    return any(
+        member.value != other[key].value
+        for name, kind in old.items()
+        for other in ([new[name]] if name in new else renamed)
+        for key, member in kind.__members__.items()
+        if key in other.__members__
+    )
+
+
+@attrs.define(unsafe_hash=True)
+class Numbering:
+    """
+    One client's marks.
+
+    :ivar version: that of the client's class. None: the client takes its types from the servers.
+    :ivar own: the marks that the migrations of that class give.
+    :ivar marks: by method. They begin as `own`, so an old class refuses these calls.
+    """
+
+    version: int | None = None
+    own: Mapping[str, int] = attrs.field(factory=dict, hash=False)
+    marks: Mapping[str, int] = attrs.field(factory=dict, eq=False)
+
+    @classmethod
+    def of(cls, machine: Any) -> Numbering:
+        """Return the marks with which a client of this class begins."""
+        if machine is Machine or not is_machine(machine):
+            return cls()
+        return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine))
+
+    def mark_of(self, call: bytes) -> int:
+        """Return the mark for a call; 0 if it needs none."""
+        return self.marks.get(name_of_call(call), 0) if self.marks else 0
+
+    def learn(self, call: bytes, version: int, marks: Mapping[str, int]) -> bool:
+        """
+        Take note of a refusal. Return False if the client and the cluster number an enum of this call differently.
+
+        :param version: the active one. 0: the server has an earlier release than 0.5, which knows no marks.
+        :param marks: those of the cluster.
+        """
+        if not (marks or self.marks):
+            return True
+        name = name_of_call(call)
+        mark = marks.get(name, 0)
+        if 0 < version < self.own.get(name, 0) or (self.version is not None and self.version < mark):
+            return False
+        # Threads share this object, so it gets a new dict.
+        self.marks = {key: each for key, each in {**self.marks, name: mark}.items() if each}
+        return True
+
+
+@functools.cache
+def _marks_of(machine: Any) -> dict[str, int]:
+    """Return the marks that the migrations of a class and of its old classes give."""
+    kind, marks = class_of(machine), dict[str, int]()
+    for _, method in inspect.getmembers(kind, lambda each: inspect.isfunction(each) and hasattr(each, "txraft_drops")):
+        # A client's class may lack the types of the state, and only a server judges a migration.
+        with contextlib.suppress(TypeError, NameError, AttributeError, LookupError):
+            old = typing.get_type_hints(method)[[*inspect.signature(method).parameters][-1]]
+            if old.version < kind.version:
+                found = _marks_of(old) | dict.fromkeys(renumbered(old, machine), kind.version)
+                marks |= {name: max(mark, marks.get(name, 0)) for name, mark in found.items()}
+    return marks
