@@ -3,19 +3,23 @@
 import importlib
 import os
 import py_compile
+import socket
 import stat
 import sys
 import traceback
 
+import attrs
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.projects import bank, in_asyncio, outcome
-from txraft.errors import CannotStart, NoSpace
+from txraft.errors import CannotStart, ChildFailed, NoSpace
 from txraft.fingerprint import code_of
 from txraft.server.kept_source import copies
+from txraft.server.kept_source.child import _Child
 from txraft.server.kept_source.collecting import collect
 from txraft.server.kept_source.late_imports import LateImports
+from txraft.server.kept_source.shadowing import Shadow
 from txraft.storage.files import FileSystem, Syncs
 from txraft.typed.plugin import TypedPlugin
 
@@ -177,3 +181,25 @@ def test_a_traceback_shows_the_lines_that_ran_and_a_reload_gets_the_new_ones(mon
 def test_a_program_that_imports_its_machine_anew_gets_the_new_files():
     importlib.reload(sys.modules["bank"])
     assert importlib.import_module("rules").fee() == 2
+
+
+def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
+    machine = project.load("bank:Bank", {"bank.py": bank()})
+    manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
+    edited = attrs.evolve(source.modules["bank"], data=bank("pass").encode())
+    (tmp_path / "copy.zip").write_bytes(copies.pack(manifest, [edited]))
+    ours, theirs = socket.socketpair()
+    with ours, theirs, pytest.raises(ChildFailed, match="its files have been changed"):
+        _Child(ours, tmp_path / "copy.zip", str(tmp_path / "scratch"))._unpack(code_of(machine).fingerprint)
+    assert not (tmp_path / "scratch").exists()
+
+
+def test_a_child_takes_libraries_from_today_but_none_of_the_users_modules(project, tmp_path, monkeypatch):
+    machine = project.load("bank:Bank", {"bank.py": bank(), "rules.py": ""})
+    manifest, _ = collect(TypedPlugin(machine), [code_of(machine)], {})
+    shadow = Shadow(manifest, str(tmp_path / "copy"), lambda: None, sys.exit)
+    monkeypatch.setattr(sys, "meta_path", [shadow, *sys.meta_path])
+    assert shadow.find_spec("bank", None).origin == str(tmp_path / "copy" / "bank.py")
+    assert shadow.find_spec("attrs", None).origin == attrs.__file__
+    with pytest.raises(SystemExit, match="it imports rules, which the copy lacks"):
+        shadow.find_spec("rules", None)

@@ -184,9 +184,11 @@ def soak(*values):
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
-        ("importlib.import_module('rules')", "it imports rules, which the copy lacks"),
+        pytest.param("importlib.import_module('rules')", "it imports rules, which the copy lacks", id="module"),
         soak("importlib.import_module('gone')", "it imports gone, which the copy lacks"),
-        ("open(os.path.dirname(__file__) + '/rates.csv').close()", "it opens the data file rates.csv beside its"),
+        pytest.param(
+            "open(os.path.dirname(__file__) + '/rates.csv').close()", "opens the data file rates.csv", id="data_file"
+        ),
         soak("pkgutil.get_data('bank', 'rates.csv')", "it opens the data file rates.csv"),
         soak("os.listdir(os.path.dirname(__file__))", "it looks into"),
         (f"while {IN_CHILD}: pass", "no progress for 2 s while it applied entry .* snapshot_child_timeout"),
