@@ -34,10 +34,18 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
     """
     if not is_machine(machine):
         raise TypeError(f"{machine!r} is no subclass of txraft.Machine; write load_backup(Bank, path)")
-    replica, path = TypedStateMachine(machine), os.fspath(path)
+    replica = load_replica(machine, os.fspath(path), tempfile.gettempdir())
+    if replica.transactions is not None:
+        replica.transactions.serve(False)
+    return cast(M, replica.machine)
+
+
+def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStateMachine:
+    """Like `load_backup`, but return a replica. It keeps the rows of a `Database` in this directory."""
+    replica = TypedStateMachine(machine)
     if replica.txraft_files is not None:
-        # The rows of a `Database` may not fit into the memory, least of all twice for a migration.
-        replica.txraft_files.keep_in(tempfile.gettempdir())
+        # The rows may not fit into the memory, least of all twice for a migration.
+        replica.txraft_files.keep_in(directory)
     restoring = replica.restoring()
     with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
         # First, so that damage isn't blamed on the class.
@@ -54,6 +62,4 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
             restoring.add(chunk)
     restoring.finish()
     replica.switching.run_all()
-    if replica.transactions is not None:
-        replica.transactions.serve(False)
-    return cast(M, replica.machine)
+    return replica

@@ -42,6 +42,7 @@ COMMANDS = {
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
     "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database"),
     "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file"),
+    "import": ("txraft.admin.cli.importing", "make a backup from an SQLite file and a class"),
     "lock": ("txraft.admin.cli.lock", "run a command on one host at a time"),
     "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),

@@ -1,0 +1,156 @@
+"""`raftctl import`: make a backup from an SQLite file and a class, without a server. `raftctl restore` takes it."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from txraft.admin.cli import connection, tables
+from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
+from txraft.admin.cli.screen import ProgressBar
+from txraft.config.plugins import find_state_machine, id_of
+from txraft.core.levels import Level
+from txraft.core.machine_id import is_other_machine, machine_name
+from txraft.core.membership import Membership
+from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import DatabaseError, DatabaseFailed, TxraftError
+from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
+from txraft.storage.stopped import ReadOnlyFiles
+
+_CLUSTER_ID = "import"
+"""Stands for the cluster of a backup that has had none. A restore makes a new id in any case."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Copy the rows of an SQLite file into the tables that a class declares, and save the result as a backup. "
+        "`raftctl restore` creates a new cluster from it. It needs no server. No trigger fires, and all constraints "
+        "are checked."
+    )
+    parser.epilog = "Example: raftctl import shop.sqlite shop.backup --machine shop:Shop"
+    parser.add_argument("file", metavar="FILE", help="an SQLite file that no program writes to; it stays unchanged")
+    parser.add_argument("backup", type=connection.new_path, metavar="BACKUP", help="the file to create")
+    parser.add_argument("--machine", required=True, metavar="NAME", help="the class with a Database, such as shop:Shop")
+    parser.add_argument(
+        "--base",
+        metavar="OLD_BACKUP",
+        help="keep all of this backup but its rows: attributes, jobs, locks, users, sessions and idempotency keys",
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    path, directory = options.backup, os.path.dirname(options.backup) or os.curdir
+    with checking_usage():
+        plugin: Any = find_state_machine(options.machine)
+    _require_database(plugin, options.machine)
+    _require_new(path)
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise TxraftError(f"{path}: its directory doesn't exist, or you may not write to it; choose another one")
+    # Beside the result, since the temporary directory is often small.
+    with tempfile.TemporaryDirectory(prefix=".import-", dir=directory) as scratch:
+        try:
+            replica, meta = _from_base(plugin, options.base, scratch) if options.base else _new(plugin, scratch)
+            lines = _copy_rows(options.file, replica, scratch)
+            size = _save(os.path.join(scratch, "backup"), meta, _sessions_in(options.base), replica.chunks())
+        except DatabaseFailed as error:
+            raise TxraftError(f"{str(error).partition('. ')[0]}. Check the disk, and its free space") from None
+        _require_new(path)
+        with writing_files():
+            os.rename(os.path.join(scratch, "backup"), path)
+    Syncs(FileSystem(), enabled=True).directory_of(path)
+    lines.append(f"{path} has these rows: {tables.size(size)}, verified. `raftctl restore` makes a cluster from it.")
+    print("\n".join(map(tables.printable, lines)))
+    return 0
+
+
+def _require_database(plugin: Any, name: str) -> None:
+    from txraft.typed.model.machine import has_store
+    from txraft.typed.plugin import TypedPlugin
+
+    machine: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
+    if machine is None or not has_store(machine):
+        raise WrongUsage(f"{name} has no Database; name a class that has one, see docs/database.md")
+
+
+def _require_new(path: str) -> None:
+    if os.path.lexists(path):
+        raise TxraftError(f"{path} exists; remove it, or choose another name. To keep its other state, use --base")
+
+
+def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
+    """Return the replica of a cluster that has just begun, and what its snapshot stands for."""
+    replica, time_ms = plugin.build({}), int(time.time() * 1000)
+    replica.txraft_files.keep_in(scratch)
+    replica.apply(1, [replica.upgrade], time_ms)
+    membership = Membership(_CLUSTER_ID, ("nobody:1",)).encode()
+    return replica, SnapshotMeta(_CLUSTER_ID, 1, 1, time_ms, membership, 1, id_of(plugin), level=Level.V0_4)
+
+
+def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]:
+    """Like `_new`, for the state of a backup. If that is of an earlier version, this runs the migrations."""
+    from txraft.typed.backups import load_replica
+
+    meta = verify(ReadOnlyFiles(), base).meta
+    if is_other_machine(meta.machine, id_of(plugin)):
+        raise TxraftError(
+            f"{base} is a backup of the state machine {machine_name(meta.machine)!r}, and not of {plugin.name!r}; "
+            "correct --machine, or choose another backup"
+        )
+    try:
+        replica = load_replica(plugin.machine, base, scratch)
+    except TxraftError:
+        raise
+    except Exception as error:
+        # A migration may raise anything.
+        raise TxraftError(f"the class can't take over {base}: {type(error).__name__}: {error}") from None
+    return replica, dataclasses.replace(meta, machine=id_of(plugin), level=Level.V0_4)
+
+
+def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
+    """Return the lines that say what was copied."""
+    from txraft.parts.database import importing, source_file
+
+    with source_file.opened(path, scratch) as source:
+        try:
+            copying = importing.Import(source, replica.transactions.store)
+            bar = ProgressBar(sys.stderr, copying.count(), unit="rows")
+            try:
+                counts = copying.run(bar.add)
+            finally:
+                bar.clear()
+        except DatabaseError as error:
+            raise TxraftError(f"{path}: {error}") from None
+    lines = tables.table(("table", "rows"), [*counts.items()])
+    if copying.lacking:
+        lines.append(
+            f"The file lacks {', '.join(copying.lacking)}. Such a table is empty, and a column has its default."
+        )
+    return lines
+
+
+def _sessions_in(base: str | None) -> Iterator[bytes]:
+    if base:
+        with contextlib.closing(SnapshotFileReader(ReadOnlyFiles(), base)) as reader:
+            # They come before the machine's first chunk.
+            reader.next_chunk()
+            yield from iter(reader.next_sessions, None)
+
+
+def _save(path: str, meta: SnapshotMeta, sessions: Iterable[bytes], chunks: Iterable[bytes]) -> int:
+    """Write a backup durably, and verify it. Return its size."""
+    files = FileSystem()
+    with contextlib.closing(SnapshotFileWriter(files, Syncs(files, enabled=True), path, meta)) as writer:
+        for chunk in sessions:
+            writer.write_sessions(chunk)
+        for chunk in chunks:
+            writer.write(chunk)
+        writer.finish()
+    return verify(files, path).size

@@ -1,0 +1,174 @@
+"""
+Copies the rows of an SQLite file into the declared tables of a `Database`, for `raftctl import`.
+
+Each row is inserted, so the indexes and the pages are made here, and the class's constraints hold. Tables and columns
+are matched by name. The file's own definitions, indexes, views and triggers don't matter.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import NamedTuple
+
+from txraft.errors import DatabaseError
+from txraft.parts.database import schema
+from txraft.parts.database.connection import Connection
+from txraft.parts.database.engine import apsw
+from txraft.parts.database.store import Store
+from txraft.parts.database.tokens import lower, quoted, words
+
+STEP_ROWS = 2000
+"""After so many rows, the import shows its progress, and looks at its size."""
+
+_ROWID_NAMES = ("rowid", "_rowid_", "oid")
+
+
+class _Copy(NamedTuple):
+    """
+    How one table is copied.
+
+    :ivar key: what a message calls a row's first value. That is its rowid, if the file's table has one.
+    :ivar skipped: how many values at the start of a row aren't inserted.
+    """
+
+    name: str
+    select: str
+    insert: str
+    key: str
+    skipped: int
+
+
+class Import:
+    """
+    Replaces all rows of a store by those of a file. After an error, the store is useless.
+
+    :ivar lacking: the declared tables and columns that the file lacks, such as `the table orders`.
+    :raises DatabaseError: the file has a table or a column that the class doesn't declare.
+    """
+
+    def __init__(self, source: apsw.Connection, store: Store) -> None:
+        store.create(store.declared()[0])
+        self._source, self._store, self._target = source, store, store.connection
+        self.lacking: list[str] = []
+        self._undeclared: list[str] = []
+        listed = "SELECT name, wr FROM pragma_table_list WHERE schema = 'main' AND type NOT IN ('view', 'shadow')"
+        found = {lower(row[0]): row for row in source.execute(listed) if not _is_sqlites(row[0])}
+        declared = {lower(each.name): each for each in schema.tables(self._target) if not _is_sqlites(each.name)}
+        self._undeclared += [f"the table {found[name][0]}" for name in sorted(found.keys() - declared.keys())]
+        self.lacking += [f"the table {each.name}" for name, each in declared.items() if name not in found]
+        self._copies = [self._plan(each, not found[name][1]) for name, each in declared.items() if name in found]
+        if self._undeclared:
+            lacking = f" The file lacks {', '.join(self.lacking)}." if self.lacking else ""
+            raise DatabaseError(
+                f"the class doesn't declare {', '.join(self._undeclared)}, so data would be lost.{lacking} "
+                "Change the class, or use DROP or RENAME in a copy of the file"
+            )
+        if not self._copies:
+            raise DatabaseError("the file has no table; if it had a -wal file, put that beside it")
+
+    def _plan(self, table: schema.Table, has_rowid: bool) -> _Copy:
+        name, columns = quoted(table.name), f"PRAGMA table_xinfo({quoted(table.name)})"
+        theirs = {lower(row[1]): row for row in self._source.execute(columns)}
+        ours = {lower(row[1]): row for row in self._target.own(columns)}
+        # The last value of a row is 0 unless the column is generated.
+        self._undeclared += [
+            f"the column {table.name}.{row[1]}" for key, row in theirs.items() if key not in ours and not row[-1]
+        ]
+        settable = {key: row[1] for key, row in ours.items() if not row[-1]}
+        self.lacking += [f"the column {table.name}.{each}" for key, each in settable.items() if key not in theirs]
+        copied = [quoted(each) for key, each in settable.items() if key in theirs]
+        rowid = [each for each in _ROWID_NAMES if each not in theirs][:1] if has_rowid else []
+        keeps_rowid = bool(rowid and table.rowid) and _alias_of_rowid(self._target, table) not in theirs
+        inserted = [table.rowid] * keeps_rowid + copied
+        # ABORT overrides a declared ON CONFLICT, which would skip or replace rows.
+        return _Copy(
+            table.name,
+            f"SELECT {', '.join(rowid + copied)} FROM {name}{''.join(f' ORDER BY {each}' for each in rowid)}",
+            f"INSERT OR ABORT INTO {name} ({', '.join(inserted)}) VALUES ({', '.join('?' * len(inserted))})",
+            "".join([*rowid, *copied][:1]),
+            len(rowid) - keeps_rowid,
+        )
+
+    def count(self) -> int:
+        """Return how many rows the file has."""
+        return sum(self._source.execute(f"SELECT count(*) FROM {quoted(each.name)}").get for each in self._copies)
+
+    def run(self, progress: Callable[[int], None]) -> dict[str, int]:
+        """
+        Copy the rows, and return their number for each table. `progress` gets the number of further rows.
+
+        :raises DatabaseError: a row breaks a constraint or a foreign key, or the rows exceed `max_bytes`.
+        """
+        # Temporary triggers still fire, and only `schema.guard_rowids` makes those.
+        self._target.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
+        self._target.own("PRAGMA foreign_keys=OFF")
+        self._target.own("BEGIN")
+        counts = {each.name: self._copy(each, progress) for each in self._copies}
+        self._copy_counters()
+        self._require_space()
+        self._require_parents()
+        self._target.own("COMMIT")
+        return counts
+
+    def _copy(self, copy: _Copy, progress: Callable[[int], None]) -> int:
+        run, count = self._target.run, 0
+        try:
+            with contextlib.closing(self._source.execute(copy.select)) as rows:
+                for count, row in enumerate(rows, 1):
+                    try:
+                        if count == 1:
+                            self._target.check(copy.insert, row[copy.skipped :])
+                        run(copy.insert, row[copy.skipped :])
+                    except DatabaseError as error:
+                        why = str(error).partition(", in `")[0]
+                        raise DatabaseError(f"{copy.name}, {copy.key} {row[0]!r:.80}: {why}") from None
+                    if not count % STEP_ROWS:
+                        progress(STEP_ROWS)
+                        self._require_space()
+        except UnicodeDecodeError as error:
+            raise DatabaseError(
+                f"{copy.name}, row number {count + 1}: the text {error.object[:80]!r} isn't UTF-8; convert it, or "
+                "make it a BLOB"
+            ) from None
+        progress(count % STEP_ROWS)
+        return count
+
+    def _copy_counters(self) -> None:
+        """Keep AUTOINCREMENT from giving the id of a deleted row again."""
+        if not self._source.table_exists("main", "sqlite_sequence"):
+            return
+        counters = self._source.execute("SELECT name, seq FROM sqlite_sequence WHERE typeof(seq) = 'integer'")
+        theirs, own = {lower(str(name)): last for name, last in counters}, self._target.own
+        for name, sql in own("SELECT name, sql FROM sqlite_schema WHERE type = 'table'"):
+            if lower(name) in theirs and "autoincrement" in words(sql):
+                ours = own("DELETE FROM sqlite_sequence WHERE name = ? RETURNING seq", (name,))
+                own("INSERT INTO sqlite_sequence VALUES (?, ?)", (name, max([(theirs[lower(name)],), *ours])[0]))
+
+    def _require_space(self) -> None:
+        sizes = self._store.sizes()
+        if sizes["bytes"] > sizes["max_bytes"]:
+            raise DatabaseError(
+                f"the rows take more than the Database's max_bytes, which is {sizes['max_bytes']}; raise max_bytes"
+            )
+
+    def _require_parents(self) -> None:
+        first = "SELECT *, count(*) OVER () FROM pragma_foreign_key_check LIMIT 1"
+        for name, rowid, parent, _, count in self._target.own(first):
+            row = name if rowid is None else f"{name}, rowid {rowid}"
+            others = f", as do {count - 1:,} more references" if count > 1 else ""
+            raise DatabaseError(
+                f"{row}: FOREIGN KEY constraint failed: it refers to a missing row of {parent}{others}. "
+                "`PRAGMA foreign_key_check` lists them, if the file declares that key"
+            )
+
+
+def _is_sqlites(table: str) -> bool:
+    return lower(table).startswith("sqlite_")
+
+
+def _alias_of_rowid(connection: Connection, table: schema.Table) -> str | None:
+    """Return the INTEGER PRIMARY KEY of a table with rowids, in lower case. Any other primary key has an index."""
+    if any(row[3] == "pk" for row in connection.own(f"PRAGMA index_list({quoted(table.name)})")):
+        return None
+    return next((lower(row[1]) for row in connection.own(f"PRAGMA table_info({quoted(table.name)})") if row[5]), None)

@@ -1,0 +1,86 @@
+"""
+Reads somebody's SQLite file for `raftctl import`, and never changes it or its directory.
+
+Even a connection that only reads would create a `-shm` file, or fail at a journal that a crash has left. So a file
+with a `-wal` or a `-journal` is copied with these, and SQLite recovers the copy. Any other file is read as immutable.
+Neither way takes a lock, so a file that changes meanwhile is refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from urllib.parse import quote
+
+from txraft.errors import DatabaseError
+from txraft.parts.database.engine import apsw, connect
+
+_MAGIC = b"SQLite format 3\0"
+_COMPANIONS = ("-wal", "-journal")
+
+
+@contextlib.contextmanager
+def opened(path: str, scratch: str) -> Iterator[apsw.Connection]:
+    """
+    Yield a connection that sees all committed rows of a file.
+
+    :param scratch: a directory for the copy.
+    :raises DatabaseError: it is no intact SQLite file, or it has changed by the end of the block.
+    """
+    real = os.path.realpath(path)
+    _require_database(path)
+    before = _versions(real)
+    try:
+        with contextlib.closing(_connect(real, scratch, [*filter(before.get, _COMPANIONS)])) as connection:
+            connection.execute("PRAGMA trusted_schema=OFF; PRAGMA cell_size_check=ON").fetchall()
+            yield connection
+    except apsw.Error as error:
+        raise DatabaseError(f"{path} can't be read: {error}. Check it with `PRAGMA integrity_check`") from None
+    finally:
+        # This is also the reason of any other error.
+        if _versions(real) != before:
+            raise DatabaseError(f"{path} has changed during the import; stop the programs that write to it")
+
+
+def _require_database(path: str) -> None:
+    try:
+        found = os.stat(path)
+        if not stat.S_ISREG(found.st_mode):
+            raise DatabaseError(f"{path} is no regular file; name an SQLite file")
+        with open(path, "rb") as file:
+            start = file.read(len(_MAGIC) + 2)
+    except OSError as error:
+        raise DatabaseError(f"{path} can't be read: {error.strerror}") from None
+    if b"txraftSN" in start:
+        raise DatabaseError(f"{path} is a backup, and no SQLite file; name the SQLite file first")
+    if not start.startswith(_MAGIC):
+        raise DatabaseError(
+            f"{path} is {'no SQLite file' if start else 'empty'}; to make one from CSV or a dump, see docs/import.md"
+        )
+    # SQLite would read zeros for the missing end of a page. The largest size of a page is written as 1.
+    page_bytes = int.from_bytes(start[len(_MAGIC) :])
+    if found.st_size % (page_bytes if page_bytes > 1 else 1 << 16):
+        raise DatabaseError(f"{path} is cut off in the middle of a page; copy it again")
+
+
+def _versions(path: str) -> dict[str, tuple[int, int, int]]:
+    """Return what a write would change, by the ending of each file that isn't empty."""
+    versions = {}
+    for ending in ("", *_COMPANIONS):
+        with contextlib.suppress(FileNotFoundError):
+            if (found := os.stat(path + ending)).st_size:
+                versions[ending] = found.st_ino, found.st_size, found.st_mtime_ns
+    return versions
+
+
+def _connect(path: str, scratch: str, companions: list[str]) -> apsw.Connection:
+    if not companions:
+        flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+        return connect(f"file:{quote(os.fsencode(path))}?immutable=1", flags=flags)
+    copy = os.path.join(scratch, "source")
+    for ending in ("", *companions):
+        shutil.copyfile(path + ending, copy + ending)
+    return connect(copy)
