@@ -51,7 +51,8 @@ RULES = {
     "api": "errors frontend net.origins node.requests.tunnels sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
-    "parts.database.operators": "errors parts.database storage.files storage.snapshot_file typed",
+    "parts.database.exporting": "errors parts.database storage.files storage.snapshot_file typed",
+    "parts.database.operators": "errors parts.database typed",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
     "typed.model.hooks typed.model.parts typed.values.encoding",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",

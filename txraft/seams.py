@@ -238,6 +238,21 @@ class ILogStore(Interface):
         """Finish the pending write and unlock the data directory. Returns a Deferred of None that never fails."""
 
 
+class IPurgeableStore(Interface):
+    """An `ILogStore` provides this, too, if it can remove its past. Both methods fail with `StorageError`."""
+
+    def cut() -> Deferred[int]:
+        """Go on with the log in a new file. Fires with the index of the last entry in the older ones."""
+
+    def purge(snapshot: Snapshot) -> Deferred[list[str]]:
+        """
+        Verify a snapshot that includes the entry of the last `cut`. Then delete older and partial snapshots, and all
+        that was written to the log before the cut.
+
+        Fires with the places of `ISnapshotArchive.set_aside`, which stay.
+        """
+
+
 class ISnapshotStore(Interface):
     """
     Stores the snapshots of a server on disk. All of them are complete, verified and durable.

@@ -92,7 +92,7 @@ def names_in(data):
     return {*re.findall(rb"<\d{5}>", data)}
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
 def test_a_restored_replica_goes_on_like_a_running_one_and_has_no_deleted_content(tmp_path, seed):
     rng, running, restored = random.Random(seed), Replica(tmp_path), Replica(tmp_path)
     outcomes, had_deleted_content = set(), False

@@ -17,7 +17,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, free_ports, run, wait_u
 from tests.support.stored import Shop, Shop2
 from txraft.client import AsyncClient, connect
 from txraft.parts import ConstraintError
-from txraft.parts.database.operators import export
+from txraft.parts.database.exporting import export
 
 pytestmark = pytest.mark.long
 

@@ -91,6 +91,12 @@ class SnapshotServer(Server):
     def compact(self, first_index):
         self.do(self.acknowledged, lambda: self.store.compact(first_index))
 
+    def cut(self):
+        self.do(self.acknowledged, self.store.cut)
+
+    def purge(self):
+        self.do(self.acknowledged, lambda: self.store.purge(self.store.snapshots.kept()[0]))
+
     def install(self, index, term, chunks=CHUNKS):
         """Receive a snapshot and reset the log, as a follower does. A log that agrees with the snapshot stays."""
         state, _, log = self.acknowledged
@@ -273,6 +279,26 @@ def log_and_a_part(index: int) -> Work:
     return prepare
 
 
+def log_with_replaced_entries(server: SnapshotServer) -> None:
+    """The log ends at entry 8, but once went further, in several files."""
+    log_of(4)(server)
+    server.take(3)
+    server.fill(5, 12)
+    server.write(HardState(2), run(7, "xy", term=2))
+
+
+def purge_up_to(index: int, term: int = 1) -> Work:
+    """`index` is the log's last. More entries arrive during the purge."""
+
+    def work(server: SnapshotServer) -> None:
+        server.cut()
+        server.write(None, *big(index + 1, 2, term))
+        server.take(index + 1)
+        server.purge()
+
+    return work
+
+
 @attrs.frozen
 class Step:
     """
@@ -333,5 +359,7 @@ STEPS = {
     "install what contradicts": Step(snapshots_at(2, 5), lambda server: server.install(7, 2), 8, 300),
     "receive another one": Step(log_and_a_part(9), lambda server: server.install(20, 1), 8, 300),
     "go on with a part": Step(log_and_a_part(20), lambda server: server.install(20, 1), 6, 150),
+    "purge": Step(snapshots_at(2, 9), purge_up_to(12), 15, 25),
+    "purge replaced entries": Step(log_with_replaced_entries, purge_up_to(8, term=2), 20, 35),
     "restore": Step(lambda server: None, lambda server: server.restore(), 18, 300, NewServer),
 }

@@ -131,6 +131,7 @@ class Snapshot(TypedDict):
     bytes: Index
     seconds: Seconds
     stall_s: Seconds  # The longest time for which the server did nothing else.
+    set_aside: NotRequired[Annotated[list[str], about("after a purge: directories with a state from before a rebuild")]]
 
 
 class Compared(TypedDict):

@@ -78,6 +78,7 @@ from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.snapshots.purging import Purger
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import Applier, State
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
@@ -183,6 +184,7 @@ class RaftNode(Service):
         self._forwarder.is_too_early = self.keyed.is_too_early
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
         snapshots.on_restored = self._restored
+        self.purger = Purger(server, snapshots, store)
         propose, end_reads = self.propose_check_entry, self.end_reads
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads

@@ -43,6 +43,7 @@ _log = Logger()
 _NAME = re.compile(r"(\d{20})-(\d{20})\.snapshot")
 # The directory may have temporary files of the log or of the state, too.
 _TEMPORARY = re.compile(r"\d{20}-\d{20}\.tmp")
+_ASIDE = re.compile(r"before-\w+-\d+")
 _PARTIAL_SYNC_BYTES = 1 << 23
 
 
@@ -251,6 +252,24 @@ class SnapshotDirectory:
         except StorageError as error:
             _log.warn("can't delete old snapshots: {error}", error=error)
 
+    def purge(self, snapshot: Snapshot) -> list[str]:
+        """
+        Verify a snapshot. Then delete the older, damaged and partial ones, durably. Return the paths of `set_aside`.
+
+        :raises StorageError: the snapshot is damaged or gone, and nothing was deleted. Or the disk fails.
+        """
+        # Several may have been taken since. Each of them includes this one.
+        usable = tuple(each for each in self.kept if each.meta.last_index >= snapshot.meta.last_index)
+        if not usable or not self.check(usable[-1]):
+            raise StorageError(self.problem or f"{self.path_of(snapshot.meta)}: this snapshot is gone")
+        self.kept, wanted = usable, {self.path_of(each.meta) for each in usable}
+        names = self._files.list_directory(self.path)
+        for name in names:
+            if name.endswith(".part") or (_NAME.fullmatch(name) and self._join(name) not in wanted):
+                self._files.unlink(self._join(name))
+        self._syncs.directory_of(self.path_of(snapshot.meta))
+        return [self._join(name) for name in names if _ASIDE.fullmatch(name)]
+
     # -- snapshots of other servers
 
     def receive(self, offer: Snapshot) -> PartialFile:
@@ -413,6 +432,10 @@ class SnapshotStore:
 
     def check(self, snapshot: Snapshot) -> Deferred[bool]:
         return self._writer.run(self._directory.check, snapshot)
+
+    def purge(self, snapshot: Snapshot) -> Deferred[list[str]]:
+        """See `SnapshotDirectory.purge`."""
+        return self._writer.run(self._directory.purge, snapshot)
 
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
         return self._writer.run(self._set_aside, name, index)

@@ -20,7 +20,7 @@ from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.formats import codec
-from txraft.seams import Identity, ILogStore, Recovered, Snapshot, StorageStatus
+from txraft.seams import Identity, ILogStore, IPurgeableStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.clean_stop import note_served, take_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
@@ -35,7 +35,7 @@ _log = Logger()
 _Result = TypeVar("_Result")
 
 
-@implementer(ILogStore)
+@implementer(ILogStore, IPurgeableStore)
 class LogStore:
     """
     The log store on disk, see `ILogStore`. `open` blocks. All later disk access is on the writer's thread.
@@ -270,6 +270,26 @@ class LogStore:
     def reset(self, meta: SnapshotMeta) -> Generator[Deferred[Any], Any, None]:
         yield self._on_writer(lambda wal: self._patiently(wal.reset, meta.last_index + 1))
         yield self._release(0)
+
+    def cut(self) -> Deferred[int]:
+        return self._unless_full(WriteAheadLog.cut)
+
+    @inlineCallbacks
+    def purge(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, list[str]]:
+        if self._is_closing:
+            raise self._not_open()
+        # The snapshots first, because the log must reach back to each of them.
+        set_aside: list[str] = yield self.snapshots.purge(snapshot)
+        first_index = snapshot.meta.last_index + 1
+        yield self._release(first_index)
+        yield self._unless_full(lambda wal: wal.purge(first_index))
+        return set_aside
+
+    def _unless_full(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
+        """Do a job that may fail with `NoSpace`. The store goes on then."""
+        if self._wal is None or self._is_closing:
+            return fail(self._not_open())
+        return self._writer.run(self._attempt, job, True)
 
     @inlineCallbacks
     def _release(self, first_index: int) -> Generator[Deferred[Any], Any, None]:

@@ -73,6 +73,7 @@ class WriteAheadLog:
         self._checksum = 0
         self._next_index = 1
         self._reset_index = 0  # Where the empty log begins that the disk has no room for yet; 0 if there is none.
+        self._cut_sequence = 0  # Of the segment that the last `cut` has begun.
         self.commit_index = 0
         """The highest commit index that `recover` found in the log."""
         self.segments: list[Segment] = []
@@ -308,6 +309,40 @@ class WriteAheadLog:
                 self._files.unlink(segment.path)
             del self.segments[0]
             self._syncs.directory_of(segment.path)
+
+    def cut(self) -> int:
+        """
+        Go on in a new segment, so that `purge` can delete all present ones. Return the index of the last entry.
+
+        :raises NoSpace: the disk is full. The log is unchanged.
+        """
+        if self._reset_index:
+            self._finish_reset()
+        self._remove_torn_record()
+        sequence = self.segments[-1].header.sequence + 1
+        self._add_segment(sequence, self._next_index, needed=0)
+        self._cut_sequence = sequence
+        return self._next_index - 1
+
+    def purge(self, first_index: int) -> None:
+        """
+        Leave no byte from before the last `cut`. The entries before `first_index` must be in a snapshot.
+
+        :raises NoSpace: the disk is full. The log has all entries from `first_index` on.
+        """
+        self.release(first_index)
+        if self.segments[0].header.sequence < self._cut_sequence:
+            # It once had later entries, which a new leader has replaced. The log can't begin with the next segment.
+            self._remove_torn_record()
+            recovery = Recovery(self._files, self._syncs, self._log_path, self._log_id, first_index, repair=False)
+            runs = recovery.run([segment.header.sequence for segment in self.segments]).runs
+            self.replace(first_index, [run.starting_at(first_index) for run in runs if run.last_index >= first_index])
+        if self._spare is not None and not self._spare.is_new:
+            # This is an old segment. It has its records until it is filled with zeros.
+            self._files.unlink(self._spare_path)
+            spare, self._spare = self._spare, None
+            self._files.close(spare.handle)
+            self._syncs.directory_of(self._spare_path)
 
     def reset(self, first_index: int) -> None:
         """

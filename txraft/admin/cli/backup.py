@@ -21,6 +21,7 @@ from txraft.admin.cli import connection, tables
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
+from txraft.admin.cli.purge import purge
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved
@@ -50,6 +51,12 @@ def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
         "themselves; see snapshot_log_bytes in raft.conf."
     )
     _add_member(parser)
+    parser.add_argument(
+        "--purge",
+        action="store_true",
+        help="remove deleted data from the disks: each member, or only SERVER, takes and verifies a snapshot, and then "
+        "deletes its older snapshots and log",
+    )
     connection.add_arguments(parser)
 
 
@@ -111,7 +118,8 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def snapshot(options: argparse.Namespace) -> int:
-    return connection.run(options, lambda client, screen: take_snapshot(client, screen, options.member))
+    work = purge if options.purge else take_snapshot
+    return connection.run(options, lambda client, screen: work(client, screen, options.member))
 
 
 async def take_snapshot(client: AdminClient, screen: Screen, member: str | None) -> int:

@@ -374,6 +374,24 @@ class AdminClient:
     async def _snapshot(self, server: str | None) -> Answer:
         return await self._held_open(await self._admin_port_of(server), "/v1/snapshot", {})
 
+    def members_to_purge(self, server: str | None) -> Deferred[tuple[int, list[Answer]]]:
+        """Fires with an index that covers all acknowledged writes, and with all members, or only with `server`."""
+        return Deferred.fromCoroutine(self._members_to_purge(server))
+
+    async def _members_to_purge(self, server: str | None) -> tuple[int, list[Answer]]:
+        index = (await self._at_leader("/v1/read_index", {}))["index"]
+        members = (await self._get(self.last_asked, "/v1/members"))["members"]
+        for member in members:
+            is_asked = member["link"] == "this server"
+            member["admin_address"] = self.last_asked if is_asked else read_address(member["admin_address"])
+        leader = next((member for member in members if member["is_leader"]), None)
+        return index, members if server is None else [_member(members, server, leader)]
+
+    def purge(self, admin_address: str, at_least: int) -> Deferred[Answer]:
+        """Let the server with this admin port keep only a new snapshot. See `Operations.purge`."""
+        body = {"purge": True, "at_least": at_least}
+        return Deferred.fromCoroutine(self._held_open(admin_address, "/v1/snapshot", body))
+
     # -- choose the server
 
     async def _admin_port_of(self, server: str | None) -> str:

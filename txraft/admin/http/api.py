@@ -196,8 +196,8 @@ ROUTES = (
         "snapshot",
         "Take a snapshot on this server. The response comes when the snapshot is on disk.",
         answers.Snapshot,
-        lambda ops, _: ops.snapshot(),
-        schema.Fields,
+        lambda ops, body: ops.purge(body.get("at_least")) if body["purge"] else ops.snapshot(),
+        schema.TakeSnapshot,
     ),
     Route(
         "/v1/check",

@@ -84,6 +84,11 @@ class Backup(Fields):
     at_least: Index | UnsetType = UNSET
 
 
+class TakeSnapshot(Fields):
+    purge: Annotated[bool, about("then delete the older snapshots and the log before this request")] = False
+    at_least: Annotated[Index, about("with purge: the leader's read index, as for a backup")] | UnsetType = UNSET
+
+
 class ChangeUser(Fields, kw_only=True):
     name: str
     password: Password | UnsetType = UNSET

@@ -1,4 +1,4 @@
-"""Snapshots of a server's state: `keeper` decides, `taking` writes them, and `transfer` sends and receives them."""
+"""Snapshots of a server's state: `keeper` decides, `taking` writes, `transfer` sends them, and `purging` deletes."""
 
 from txraft.compat.moved import also_has_names_of
 

@@ -218,7 +218,7 @@ class SnapshotKeeper:
 
     # -- this server's own
 
-    def take(self) -> Deferred[Snapshot]:
+    def take(self, anew: bool = False) -> Deferred[Snapshot]:
         """
         Take a snapshot of the state as it is now. Fires when the snapshot is durable. See `SnapshotTaker.take`.
 
@@ -230,13 +230,18 @@ class SnapshotKeeper:
         if not raft.is_restored:
             # The machine is still empty. It doesn't have the state of `applied_index`.
             return fail(SnapshotRefused("this server has not restored its own state yet"))
-        return maybeDeferred(self.taker.take).addCallback(self._taken)
+        return maybeDeferred(self.taker.take, anew).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
         self._wake()
         return snapshot
 
     def _describe(self) -> SnapshotMeta:
+        self.require_confirmed()
+        return self.describe()
+
+    def require_confirmed(self) -> None:
+        """:raises SnapshotRefused: this server's state must not get into a snapshot."""
         if self.is_rebuilding():
             # It would pass for the snapshot that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
@@ -244,7 +249,6 @@ class SnapshotKeeper:
         assert raft is not None
         if state.doubt_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
-        return self.describe()
 
     def describe(self) -> SnapshotMeta:
         """Return what a snapshot of the present state stands for."""
@@ -337,7 +341,7 @@ class SnapshotKeeper:
 
         Fails with `SnapshotRefused` if this server doesn't apply that entry within `APPLIED_WITHIN_S`, and like `take`.
         """
-        yield self._when_applied(at_least)
+        yield self.when_applied(at_least)
         snapshot = yield self._take_intact()
         if snapshot.meta.last_index < at_least:
             # That one had begun before the entry was applied. The next one begins now.
@@ -360,7 +364,8 @@ class SnapshotKeeper:
             snapshot = yield self.take()
         return snapshot
 
-    def _when_applied(self, index: int) -> Deferred[None]:
+    def when_applied(self, index: int) -> Deferred[None]:
+        """Fire when this entry is applied. Fails with `SnapshotRefused` after `APPLIED_WITHIN_S`."""
         raft = self._server.live_raft()
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))

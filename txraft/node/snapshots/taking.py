@@ -155,12 +155,12 @@ class SnapshotTaker:
         of_last = self._settings.snapshot_ratio * kept[0].size if kept and not self._is_state_on_disk else 0
         return max(self._settings.snapshot_log_bytes, of_last)
 
-    def take(self) -> Deferred[Snapshot]:
+    def take(self, anew: bool = False) -> Deferred[Snapshot]:
         """
         Take a snapshot now. Fires with the snapshot when it is durable and verified.
 
         If a snapshot is being taken, this waits for that one. If nothing was applied since the last, it fires with
-        that.
+        that, unless it is to be written `anew`.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
         the exception of the machine.
@@ -172,7 +172,7 @@ class SnapshotTaker:
             meta, kept = self._describe(), self._store.kept()
             if meta.last_index == 0:
                 return fail(SnapshotRefused("nothing has been applied yet"))
-            if kept and kept[0].meta.last_index >= meta.last_index:
+            if kept and kept[0].meta.last_index >= meta.last_index + anew:
                 return succeed(kept[0])
             self._waiters.append(done)
             self._begin()

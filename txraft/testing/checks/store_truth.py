@@ -8,13 +8,14 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.components import proxyForInterface
+from zope.interface import implementer
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.formats import codec
-from txraft.seams import ILogStore, Recovered, Snapshot
+from txraft.seams import ILogStore, IPurgeableStore, Recovered, Snapshot
 from txraft.storage import segment as layout
 from txraft.storage.segment import SegmentHeader
 from txraft.testing.checks.compaction import Forgetting
@@ -25,6 +26,7 @@ from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.server import Server
 
 
+@implementer(IPurgeableStore)
 class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
     """Wraps a log store, and checks it. `terms` has the term of the durable entry at each index."""
 
@@ -88,6 +90,13 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._note_membership(meta)
         self._released_index = meta.last_index
         return self._store.reset(meta)
+
+    def cut(self) -> Deferred[int]:
+        return IPurgeableStore(self._store).cut()
+
+    def purge(self, snapshot: Snapshot) -> Deferred[list[str]]:
+        done: Deferred[list[str]] = self.snapshots.removing(IPurgeableStore(self._store).purge(snapshot))
+        return done
 
     def _replay(self, runs: Sequence[EntryRun]) -> None:
         for run in runs:

@@ -1,0 +1,97 @@
+"""
+Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
+
+1. The log goes on in a new file.
+2. When all entries of the older files are applied, the server takes a new snapshot.
+3. It forgets these entries in memory, so that it can't send them to another server.
+4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
+
+So entries that arrive meanwhile stay where they were written, and a crash leaves what a compaction may leave.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.task import deferLater
+
+from txraft.core.raft import Raft
+from txraft.errors import SnapshotRefused
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.seams import ILogStore, IPurgeableStore, Snapshot
+
+FORGOTTEN_WITHIN_S = 30.0
+"""How long a leader waits for a peer that still needs the old entries."""
+
+
+@attrs.frozen
+class Purged:
+    """:ivar set_aside: the directories with the state from before a rebuild. Only an operator deletes these."""
+
+    snapshot: Snapshot
+    set_aside: list[str]
+
+
+class Purger:
+    """Purges one server. A second request waits for the first."""
+
+    def __init__(self, server: LocalServer, keeper: SnapshotKeeper, store: ILogStore) -> None:
+        self._server, self._keeper = server, keeper
+        self._store: Any = IPurgeableStore(store, None)
+        self._lock = DeferredLock()
+
+    def purge(self, at_least: int) -> Deferred[Purged]:
+        """
+        Keep only a new snapshot that includes the entry at `at_least`, and entries that came after this call.
+
+        Fails with `SnapshotRefused` if nothing was deleted, with `StorageError`, or like `SnapshotKeeper.take`.
+        """
+        return self._lock.run(self._purge, at_least)
+
+    async def _purge(self, at_least: int) -> Purged:
+        if self._store is None:
+            raise SnapshotRefused("this server has a log store of its own, which can't be purged")
+        self._trusted_raft()
+        await self._keeper.when_applied(at_least)
+        old_index = await self._store.cut()
+        await self._keeper.when_applied(old_index)
+        snapshot = await self._new_snapshot()
+        await self._forget(old_index)
+        self._trusted_raft()
+        return Purged(snapshot, await self._store.purge(snapshot))
+
+    def _trusted_raft(self) -> Raft:
+        """:raises SnapshotRefused: this server's state may be wrong, so its past may be needed."""
+        raft = self._server.live_raft()
+        if raft is None:
+            raise SnapshotRefused("this server is not running")
+        if self._server.is_quarantined:
+            raise SnapshotRefused("this server is quarantined, since its state differs from the others'")
+        self._keeper.require_confirmed()
+        return raft
+
+    async def _new_snapshot(self) -> Snapshot:
+        """One from before won't do, even for the same entry: release 0.4 has left deleted rows in its snapshots."""
+        if self._keeper.taker.status().way:
+            # That one has begun too early, so its outcome doesn't matter.
+            with contextlib.suppress(Exception):
+                await self._keeper.take()
+        if self._keeper.newest_index > self._trusted_raft().applied_index:
+            raise SnapshotRefused("this server is installing the leader's snapshot; try again when it has caught up")
+        return await self._keeper.take(anew=True)
+
+    async def _forget(self, index: int) -> None:
+        clock, raft = self._server.clock, self._trusted_raft()
+        give_up_at = clock.seconds() + FORGOTTEN_WITHIN_S
+        self._keeper.keep_nothing_before(max(index, raft.unkept_index))
+        while self._trusted_raft().log.base_index < index:
+            if clock.seconds() >= give_up_at:
+                raise SnapshotRefused(
+                    "this leader is sending an older snapshot to a server, which needs the log after it; try again "
+                    "when that server has caught up"
+                )
+            await deferLater(clock, self._server.settings.tick_s)
