@@ -2,6 +2,7 @@
 
 import asyncio
 import decimal
+import importlib
 import os
 import pathlib
 import signal
@@ -293,3 +294,18 @@ def test_a_class_in_the_script_cannot_run_in_a_child(project):
 def test_the_interpreter_is_python_also_under_uwsgi(monkeypatch):
     monkeypatch.setattr(sys, "executable", "/bin/sh")
     assert pathlib.Path(interpreter()).parent.parent == pathlib.Path(sys.exec_prefix)
+
+
+@pytest.mark.soak
+@in_asyncio
+async def test_a_child_makes_a_class_with_type_arguments(project):
+    top = "import typing\nT = typing.TypeVar('T')"
+    source = bank(top=top).replace("(Machine)", "(Machine, typing.Generic[T])") + "    items: list[T]"
+    generic = project.load(
+        "bank:Bank", {"bank.py": source, "colours.py": "import enum\nclass Colour(enum.Enum): A = 1"}
+    )
+    machine = generic[importlib.import_module("colours").Colour | None]
+    async with project.serving(machine) as server:
+        await server.call(generic.add, 1)
+        project.write({"bank.py": BROKEN, "colours.py": BROKEN})
+        await replay_all(server, machine)

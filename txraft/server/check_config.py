@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
-from txraft.fingerprint import Code, code_of
+from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.deployments.texts import changes
 from txraft.server.plan import Plan
@@ -14,38 +16,52 @@ from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import require_fit
-from txraft.typed.versions.migration import lineage_of
+from txraft.typed.state_machine import active_version, require_fit
+from txraft.typed.versions.migration import lineage_of, title_of, version_of
+
+_MAX_PROBLEMS = 5
 
 
 def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     """
     Return lines for the operator: a note if the code has changed, or a warning if the data can't be read.
 
-    This runs no command and no migration.
+    This runs no command, no migration and no kept copy.
 
     :raises ConfigError: a start would refuse the class.
     """
     config, plugin = plan.config, plan.plugin
-    typed = plugin.machine if isinstance(plugin, TypedPlugin) else None
-    classes = [typed, *(each.old for each in lineage_of(typed).migrations)] if typed else []
-    found = [*map(fingerprinted, classes)] if typed else [code_of(type(machine))]
-    codes = [code for code in found if code is not None]
-    if typed is None and not codes:
+    typed: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
+    code = fingerprinted(typed) if typed else code_of(type(machine))
+    if typed is None and code is None:
         return []
+    old, version, wrong_copy = None, 0, ""
     try:
         data = peek(ReadOnlyFiles(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir))
-        if typed is not None:
-            require_fit(typed, data.first_chunk, data.entries(EntryKind.COMMAND))
         active = _active_code(data)
+        if typed is not None:
+            version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
+            if (old := _old_class_for(typed, version)) is not None:
+                code, wrong_copy = fingerprinted(old), _why_no_copy(old, typed, active)
+            require_fit(typed, data.first_chunk, data.entries(EntryKind.COMMAND))
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
-        raise ConfigError(f"the class doesn't fit the data in {config.data_dir}: {error}", where) from None
+        facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
+        raise ConfigError(
+            f"the class doesn't fit the data in {config.data_dir}: {str(error).rstrip('.')}{facts}", where
+        ) from None
     except (StorageError, ValueError) as error:
         return [f"warning: the code wasn't checked against the data in {config.data_dir}: {error}"]
-    if active is None or not codes or any(code.fingerprint == active.fingerprint for code in codes):
+    if wrong_copy:
+        return [
+            f"note: version {version} is active, and {wrong_copy}. Run `raftctl copy-code` on the files that the "
+            "servers run; see docs/migrations.md"
+        ]
+    if active is None or code is None:
         return []
-    return [_changed(codes, active)]
+    if (where := changes(code, active)) or code.fingerprint != active.fingerprint:
+        return [f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"]
+    return []
 
 
 def _active_code(data: Peeked) -> Activate | None:
@@ -59,15 +75,26 @@ def _active_code(data: Peeked) -> Activate | None:
     return sessions.comparisons.code
 
 
-def _changed(codes: list[Code], active: Activate) -> str:
-    """:param codes: that of the class, and those of its old classes."""
-    if len(codes) > 1:
-        return (
-            f"note: neither this class nor an old class of its migrations has the active code, {active.fingerprint}. "
-            "For a migration, copy the old file unchanged; see docs/deploy.md#migrations"
-        )
-    return (
-        f"note: the code has changed{changes(codes[0], active)}: it is {codes[0].fingerprint}, and "
-        f"{active.fingerprint} is active. Stop the old code with SIGTERM or Ctrl-C before you start this one; see "
-        "docs/deploy.md"
-    )
+def _old_class_for(machine: Any, version: int) -> Any:
+    """Return the old class that would run while this version is active; None if that is the class itself."""
+    olds = [each.old for each in lineage_of(machine).migrations if 0 < version <= version_of(each.old)]
+    return min(olds, key=version_of, default=None)
+
+
+def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
+    """Return in which modules an old class differs from the active code; empty if in none."""
+    code, newest = fingerprinted(old), fingerprinted(new)
+    if code is None or active is None or code.fingerprint == active.fingerprint:
+        return ""
+    own = {each.name: code.modules[each.name] for each in code.files}
+    theirs = {name: digest for name, digest in active.modules.items() if name not in dict(code.recipe.engines)}
+    changed = [name for name, digest in own.items() if digest not in theirs.values()]
+    shared = [name for name in changed if newest is not None and name in newest.modules]
+    problems = [f"it imports today's {name}, whose copy is missing" for name in shared]
+    problems += [f"{name} has changed" for name in changed if name not in shared]
+    if len(own) < len(theirs):
+        # A module whose import leads nowhere has another hash, too.
+        copied = {name.rpartition(".")[2] for name in own}
+        lacking = [name for name, digest in theirs.items() if digest not in own.values()]
+        problems[:0] = [f"the copy of {name} is missing" for name in lacking if name.rpartition(".")[2] not in copied]
+    return f"{title_of(old)} isn't its code: {'; '.join(problems[:_MAX_PROBLEMS])}" if problems else ""

@@ -69,7 +69,7 @@ from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.versions.additions import Added, Additions
 from txraft.typed.versions.migration import lineage_of
-from txraft.typed.versions.migration_entries import Switches, Switching, require_log_fit
+from txraft.typed.versions.migration_entries import Switches, Switching, changes_of_version, require_log_fit
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, InForce, Schema, Upgrade, follow, upgrades
 from txraft.typed.versions.token_floor import Floor, has_counters
@@ -879,6 +879,14 @@ def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[
     """Do what `require_fit` does. Return the schemas that are active after the log, by path; none for a new cluster."""
     head = _Head(0, 0, 0, None) if first_chunk is None else _heads.decode(first_chunk)
     return require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
+
+
+def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> int:
+    """Return the version that is active after a log, whatever the class is; 0 for a new cluster. See `require_fit`."""
+    head = _Head(0, 0, 0, None) if first_chunk is None else _heads.decode(first_chunk)
+    first = head.in_force.schemas if head.in_force else {}
+    *_, last = first, *(schemas for schemas, _ in changes_of_version(first, head.switches, log))
+    return last[""].version if last else 0
 
 
 # To make a codec takes longer than all the rest of a new replica, and each test of a program makes one.

@@ -127,7 +127,7 @@ class KeptSource(MultiService):
         return present, present[0]
 
     def _checked(self, found: tuple[list[Copy], Copy | None]) -> None:
-        if found[1] not in (None, self._own):
+        if found[1] is not None and found[1] is not self._own:
             _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
         self._is_busy, (self._copies, self._own) = False, found
 

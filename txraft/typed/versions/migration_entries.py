@@ -469,6 +469,16 @@ def require_log_fit(
     """Return the schemas that are active after the log, by path. See `txraft.typed.state_machine.require_fit`."""
     schemas = in_force.schemas if in_force else {}
     running = lineage.running(schemas) if schemas else lineage.newest
+    for after, begin in changes_of_version(schemas, switches, log):
+        running = _migration_for(lineage, running, schemas[""].version, begin).new if begin else lineage.running(after)
+        schemas = after
+    return schemas
+
+
+def changes_of_version(
+    schemas: dict[str, Schema], switches: Switches, log: Iterable[tuple[int, bytes]]
+) -> Iterator[tuple[dict[str, Schema], Begin | None]]:
+    """Yield the schemas that each change in a log activates, and its `Begin` if it is a migration."""
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
     for index, data in log:
         versions = {path: each.version for path, each in schemas.items()}
@@ -478,10 +488,8 @@ def require_log_fit(
                 pending = pending or ((index, entry) if entry.after == versions else None)
             elif pending is not None and entry.index == pending[0]:
                 if entry.digest:
-                    running, schemas = (
-                        _migration_for(lineage, running, versions[""], pending[1]).new,
-                        pending[1].schemas,
-                    )
+                    schemas = pending[1].schemas
+                    yield schemas, pending[1]
                 pending = None
             continue
         pending = None
@@ -489,5 +497,4 @@ def require_log_fit(
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             if upgrade.applies_to(schemas):
                 schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}
-                running = lineage.running(schemas)
-    return schemas
+                yield schemas, None

@@ -1,0 +1,62 @@
+"""What `--check-config` says about the copy of an old class."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from tests.support.projects import bank, in_asyncio
+from txraft.admin.cli.raftctl import main
+from txraft.errors import ConfigError
+from txraft.server.check_config import check_fit
+from txraft.server.plan import make_plan
+from txraft.typed.plugin import TypedPlugin
+
+MODELS = "import dataclasses\n@dataclasses.dataclass\nclass Owner:\n    name: str = ''\n"
+
+
+def source(version, top="import models", migration=""):
+    text = bank("import fees\nself.total += fees.FEE", top, version) + "    owners: list[models.Owner]\n"
+    return text + (migration and f"    @migration\n    def convert(self, old: {migration}.Bank) -> None: pass\n")
+
+
+@pytest.fixture
+@in_asyncio
+async def check(project, monkeypatch):
+    """Version 2 is active, and only the log says so. Returns a function that checks these files."""
+    monkeypatch.chdir(project.directory)
+    project.write({"models.py": MODELS, "fees.py": "FEE = 1", "bank_v2.py": ""})
+    project.write({"bank_v2.py": None})
+    for version in (1, 2):
+        machine = project.load("bank:Bank", {"bank.py": source(version)})
+        async with project.serving(machine) as server:
+            await server.call(machine.add, 1)
+            while server.node.machine.in_force.schemas[""].version != version:
+                await asyncio.sleep(0.01)
+            await server.call(machine.add, 1)
+            shutil.copytree(project.data_dir, project.directory / f"crashed-{version}")
+
+    def check(files):
+        plugin = TypedPlugin(project.load("bank:Bank", files))
+        return " ".join(check_fit(make_plan(None, ["data_dir=crashed-2"], plugin), plugin.build({})))
+
+    return check
+
+
+def test_the_active_version_and_the_wrong_module_are_named(project, check):
+    assert check({}) == ""
+    assert check({"fees.py": "FEE = 2"}).startswith("note: the code has changed (in fees), so starting it is a deploy")
+    new = {"bank.py": source(3, "import bank_v2, models", "bank_v2")}
+    note = check(new | {"bank_v2.py": source(2)})
+    assert "version 2 is active, and bank_v2.Bank isn't its code: it imports today's fees, whose copy is miss" in note
+    with pytest.raises(
+        ConfigError, match=r"Version 2 is active, and .* today's models, whose copy is missing"
+    ) as caught:
+        check({"fees.py": "FEE = 1", "models.py": MODELS.replace("name", "title")})
+    assert "file of version 1" not in str(caught.value)
+
+    project.load("bank:Bank", {"bank.py": source(2), "models.py": MODELS, "bank_v2.py": None})
+    assert main(["copy-code", "bank:Bank"]) == 0
+    assert check(new | {"fees.py": "FEE = 2"}) == ""
+    assert "isn't its code: bank_v2.fees has changed." in check({"bank_v2/fees.py": "FEE = 3"})
+    assert "isn't its code: the copy of fees is missing" in check({"bank_v2/fees.py": None})
