@@ -94,6 +94,7 @@ def roll(servers, source):
         server.wait_until_ready()
 
 
+@pytest.mark.soak
 def test_a_column_and_an_index_need_only_a_version(tmp_path, stack, load):
     servers = deploy(tmp_path, stack, source=TABLES, settings=SETTINGS)
     shop, first = client(stack, load("shop_1", TABLES), servers), servers[0]
@@ -142,7 +143,6 @@ def test_a_random_default_is_refused_only_while_its_field_is_new(tmp_path, stack
     assert check_config(first, random)[0] == 0
 
 
-@pytest.mark.soak
 def test_a_migration_that_will_not_run_is_named(tmp_path, stack, load):
     [server] = deploy(tmp_path, stack, 1, at(2, RECORDS), SETTINGS)
     shop = client(stack, load("shop_2", at(2, RECORDS)), [server])
