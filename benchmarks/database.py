@@ -4,6 +4,7 @@ Measures a `Database` in a real cluster of three servers: python benchmarks/data
 `rates` compares writes with those of the same machine on a dict, in alternating rounds. `size` fills the database and
 measures memory, elections, a snapshot, a new member's catch-up and restarts. It needs disk space for about 20 times the
 size, in the current directory. With a smaller `--row-bytes`, the load and the replay of a log take longer.
+`report` compares a slow query over a million rows with the same in plain SQLite, in pairs, while a client writes.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ import re
 import statistics
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import apsw
 from servers import Server, cluster, free_ports, launch
 
 from txraft import Machine, command, query
@@ -30,6 +33,12 @@ from txraft.client import AsyncClient, connect
 from txraft.parts import Database
 
 BATCH = 50
+SALES = "CREATE TABLE sales (id INTEGER PRIMARY KEY, status TEXT, total INTEGER, customer TEXT)"
+SELL = """
+    WITH RECURSIVE n(i) AS (SELECT ?1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1 + 4999)
+    INSERT INTO sales SELECT i, 'status ' || (i * 7919 % 5), i % 1000, 'customer ' || (i % 100003) FROM n
+"""
+REPORT = "SELECT status, count(*), sum(total) FROM sales GROUP BY 1"
 RAFTCTL = (sys.executable, "-c", "import sys; from txraft.admin.cli.raftctl import main; sys.exit(main())")
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -52,6 +61,18 @@ class Rows(Machine):
     @query
     def mib(self) -> float:
         return self.db.metrics()["bytes"] / 2**20
+
+
+class Sales(Rows):
+    db: Database = Database(f"{SALES}; CREATE TABLE orders (id INTEGER PRIMARY KEY, customer, amount, note)")
+
+    @command
+    def sell(self, first: int) -> None:
+        self.db.execute(SELL, (first,))
+
+    @query
+    def report(self) -> list[tuple[str, int, int]]:
+        return self.db.execute(REPORT)
 
 
 class Dicts(Machine):
@@ -223,15 +244,49 @@ def measure_size(mib: int, row_bytes: int) -> None:
         add_member(servers)
 
 
+# -- a report
+
+
+def timed(function: Callable[[], Any]) -> tuple[float, Any]:
+    began = time.perf_counter()
+    result = function()
+    return time.perf_counter() - began, result
+
+
+def measure_report(rounds: int, rows: int) -> None:
+    with (
+        start(Sales) as servers,
+        connect(Sales, addresses(servers), 60) as client,
+        tempfile.TemporaryDirectory(dir=".") as directory,
+        contextlib.closing(apsw.Connection(f"{directory}/plain.sqlite")) as plain,
+    ):
+        plain.execute(f"PRAGMA synchronous=OFF; {SALES}")
+        for first in range(0, rows, 5000):
+            client.sell(first)
+            plain.execute(SELL, (first,))
+        pairs = []
+        with phase("the reports", servers):
+            for _ in range(rounds):
+                (ours, answer), (theirs, expected) = timed(client.report), timed(lambda: [*plain.execute(REPORT)])
+                assert answer == expected
+                pairs.append((ours, theirs))
+    ours, theirs = map(statistics.median, zip(*pairs, strict=True))
+    share = statistics.median(one / (1.5 * other + 0.1) for one, other in pairs)
+    print(f"{rows} rows: {ours:.2f} s, plain SQLite {theirs:.2f} s; {share:.2f} of the aim, 1.5 times that plus 0.1 s")
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024, help="size of the database (default: 1024)")
     parser.add_argument("--row-bytes", type=int, default=900, help="length of each row's text (default: 900)")
-    parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for each rate (default: 5)")
-    parser.add_argument("--only", choices=["rates", "size"])
+    parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for each rate and report (default: 5)")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the report (default: 1000000)")
+    parser.add_argument("--only", choices=["rates", "size", "report"])
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
-    if options.only != "size":
+    if options.only in (None, "rates"):
         measure_rates(options.rounds)
-    if options.only != "rates":
+    if options.only in (None, "report"):
+        measure_report(options.rounds, options.rows)
+    if options.only in (None, "size"):
         measure_size(options.mib, options.row_bytes)

@@ -21,6 +21,7 @@ RULES = {
     "_proto": "",
     "util": "",
     "errors": "",
+    "unfinished": "",
     "fingerprint": "libraries",
     "libraries": "",
     "core": "",
@@ -35,7 +36,7 @@ RULES = {
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.tcp": "net.addresses",
-    "node": "__version__ compat core errors fingerprint interfaces seams sessions util",
+    "node": "__version__ compat core errors fingerprint interfaces seams sessions unfinished util",
     "node.snapshots.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
     "config_values": "errors net.addresses",
@@ -43,7 +44,7 @@ RULES = {
     "sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
-    "typed": "compat.moved core.levels errors fingerprint interfaces",
+    "typed": "compat.moved core.levels errors fingerprint interfaces unfinished",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls",
@@ -81,7 +82,7 @@ RULES = {
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors fingerprint frontend interfaces monitoring net node server storage",
-    "testing.memory": "client core.levels errors node.settings parts sessions.results typed",
+    "testing.memory": "client core.levels errors node.settings parts sessions.results typed unfinished",
     "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
 }
 MAY_IMPORT = {

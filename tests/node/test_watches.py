@@ -22,7 +22,7 @@ class Server:
         self.asked: list[bytes] = []
         self.raft = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
-        self.watches = Watches(self, self.query, self.read)  # type: ignore[arg-type]
+        self.watches = Watches(self, self.query, self.read, None)  # type: ignore[arg-type]
 
     def live_raft(self) -> Any:
         return self.raft

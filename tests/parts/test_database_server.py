@@ -3,6 +3,8 @@
 import mmap
 import os
 import tempfile
+import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -13,15 +15,19 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import TestCase
 
 from tests.support.stored import Shop
+from tests.support.typed_log import Log
+from txraft import Machine, command, migration, query
 from txraft.core.log import EntryKind
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node.settings import NodeSettings
+from txraft.node.snapshots import forking
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State
-from txraft.parts import Locks
+from txraft.parts import Database, Locks
+from txraft.parts.database import engine
 from txraft.parts.database.pages import PAGE_BYTES
-from txraft.server.machine_files import HoldingForker, MachineFiles
-from txraft.typed.calls.methods import encode_call
+from txraft.server.machine_files import LOOK_S, HoldingForker, IndexCheck, MachineFiles
+from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 ORDER = encode_call(Shop.order, ("ann", 1), {})
@@ -77,6 +83,125 @@ class Children(TestCase):
         run = SimpleNamespace(kind=EntryKind.COMMAND, first_index=3, commands=[ORDER], time_ms=1000, elapsed_ms=0)
         with pytest.raises(DatabaseFailed):
             State(self.replica).apply(run)
+
+
+COUNTING = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {}) "
+
+
+class Weights(Machine):
+    db: Database = Database("""
+        CREATE TABLE parcels (kg, label TEXT AS (lower(kg)) UNIQUE);
+        CREATE TABLE partial (kg);
+        CREATE INDEX light ON partial (kg) WHERE lower(kg) = 'a';
+        CREATE TABLE plain (kg UNIQUE);
+    """)
+
+    @command
+    def write(self, sql: str) -> None:
+        self.db.execute(sql)
+
+    @query
+    def read(self, sql: str) -> int:
+        return len(self.db.execute(sql))
+
+
+class Reindexed(Weights):
+    version = 2
+
+    @migration
+    def reindex(self, old: Weights) -> None:
+        self.db.execute("REINDEX")
+
+
+class SlowChildren(TestCase):
+    def setUp(self):
+        self.replica = Log(Weights).replica
+        self.replica.txraft_files.keep_in(self.enterContext(tempfile.TemporaryDirectory()))
+        self.replica.restore(self.replica.snapshot())
+        self.forker = HoldingForker(reactor, 10, self.replica.txraft_files)
+
+    def finish(self, sql, max_bytes):
+        request = encode_call(Weights.read, (sql,), {})
+        done = self.forker.run(forking.Bounded(lambda: self.replica.finish_query(request, 60), max_bytes))
+        assert not forking.has_children(), "it would keep the garbage collector waiting"
+        return done.addCallback(lambda outcome: decode_outcome(Weights.read, outcome))
+
+    @inlineCallbacks
+    def test_a_query_that_needs_too_much_memory_fails_alone(self):
+        blobs = COUNTING.format(400) + "SELECT {} FROM n"
+        sort = f"SELECT max(length(b)) FROM ({blobs.format('zeroblob(1e6) || i AS b')} ORDER BY b LIMIT -1 OFFSET 1)"
+        for sql in (blobs.format("zeroblob(1e6)"), sort, blobs.format("zeroblob(1e6) || i AS b") + " GROUP BY b"):
+            error = yield self.assertFailure(self.finish(sql, 100 << 20), ChildFailed)
+            assert error.raised == "MemoryError", error
+        assert self.replica.transactions.store.trouble is None
+        assert (yield self.finish(COUNTING.format(30) + "SELECT zeroblob(1e6) FROM n", 100 << 20)) == 30
+
+    @inlineCallbacks
+    def test_a_query_is_not_taken_for_a_child_that_hangs(self):
+        def spin():
+            until = time.monotonic() + 1.5
+            while time.monotonic() < until:
+                pass
+            return b"done"
+
+        assert (yield forking.Forker(reactor, 1).run(forking.Bounded(spin, 1 << 30))) == b"done"
+
+    @inlineCallbacks
+    def test_a_child_that_hangs_on_a_lock_is_replaced_at_once(self):
+        attempts, lock = mmap.mmap(-1, 1), threading.Lock()
+
+        def take_locks():
+            attempts[0] += 1
+            lock.acquire()
+            attempts[0] < 3 and lock.acquire()
+
+        self.patch(forking, "_START_S", 10)
+        self.patch(self.replica.txraft_files, "lock_test", lambda: take_locks)
+        assert (yield self.forker.run(lambda alive: b"done")) == b"done"
+        assert attempts[0] >= 3
+
+    @inlineCallbacks
+    def test_no_child_hangs_while_other_threads_are_in_sqlite(self):
+        import apsw
+
+        is_over, sql = threading.Event(), COUNTING.format(3000) + "SELECT hex(zeroblob(i)) FROM n ORDER BY 1 LIMIT 1"
+
+        def work(make):
+            execute = make()
+            while not is_over.is_set():
+                [*execute(sql)]
+
+        for make in (lambda: apsw.Connection("").execute, lambda: Weights().db.execute):
+            (thread := threading.Thread(target=work, args=[make])).start()
+            self.addCleanup(thread.join)
+            self.addCleanup(is_over.set)
+        for _ in range(15):
+            assert (yield self.forker.run(lambda alive: self.replica.digest(lambda count: None)["db plain"]))
+        assert self.replica.txraft_files.lock_test() is engine.take_all_locks
+
+
+def test_health_names_a_stale_index_until_a_migration_has_rebuilt_it():
+    log, clock = Log(Reindexed, Weights), Clock()
+    check = IndexCheck(clock, log.replica.txraft_files, None)
+    check.startService()
+
+    def after_restart():
+        log.replica.restore(log.replica.snapshot())
+        clock.advance(LOOK_S)
+        return [(each.code, each.sentence) for each in check.reasons()]
+
+    log.call(Weights.write, "INSERT INTO parcels VALUES ('B')")
+    assert after_restart() == []
+    # Another version of SQLite.
+    log.replica.transactions.store.connection.raw.create_scalar_function("lower", str, 1, deterministic=True)
+    for table in ("parcels", "partial", "plain"):
+        log.call(Weights.write, f"INSERT INTO {table} VALUES ('A')")
+    [(code, sentence)] = after_restart()
+    assert (code, "plain" in sentence, "run REINDEX in a @migration" in sentence) == ("stale_index", False, True)
+    assert "table parcels (row 2 missing from index sqlite_autoindex_parcels_1), partial (" in sentence
+    assert log.migrate() == ""
+    clock.advance(LOOK_S)
+    assert check.reasons() == []
 
 
 @pytest.mark.parametrize(("machine", "due_bytes"), [(Shop, 1 << 20), (Locks, 1 << 30)])

@@ -30,7 +30,7 @@ REQUEST_S = 30
 """How long a request may take to arrive, from its first byte."""
 
 ANSWER_S = 30
-"""How long a request may wait for its answer."""
+"""How long a request may wait for its answer, unless `query_timeout` lets a slow query take longer."""
 
 IDLE_S = 75
 """How long a client may take to read a response and begin its next request. Load balancers often allow 60 s."""
@@ -430,6 +430,6 @@ class HttpConnection(Connection):
         elif exchange.is_streaming:
             if waited_s >= KEEP_ALIVE_S:
                 exchange.send_event(b":\n\n")
-        elif waited_s >= ANSWER_S:
+        elif waited_s >= (limit_s := max(ANSWER_S, self.host.settings.query_timeout // 1000 + 5)):
             kind = Kind.OUTCOME_UNKNOWN if exchange.is_submitted else Kind.NOT_DONE
-            exchange.fail(Problem(kind, f"the cluster gave no answer in {ANSWER_S} s; see `raftctl why`"))
+            exchange.fail(Problem(kind, f"the cluster gave no answer in {limit_s} s; see `raftctl why`"))

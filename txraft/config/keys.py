@@ -461,6 +461,12 @@ class Config:
         "How many reads may wait while the leader confirms that it still leads. At this limit, it refuses reads as "
         "overloaded.",
     )
+    query_timeout: int = key(
+        MILLISECONDS,
+        "25000",
+        "How long a slow query of a machine with a Database may take in its child process, with the wait for one. A "
+        "client gives up after 30 s by default, so raise its timeout with this key.",
+    )
     max_sessions: int = key(
         whole(1, 10**7),
         "10000",

@@ -151,6 +151,10 @@ class Leader(Role):
         if self.raft.is_disk_stalled:
             self.step_down()
 
+    def send_heartbeat(self) -> None:
+        """Let the next `Ready` have a heartbeat for each peer."""
+        self._heartbeat_due = self.raft.has_news = True
+
     def _check_quorum(self) -> None:
         """
         Step down if this leader hasn't heard from a quorum for an election timeout. Thesis §6.2.

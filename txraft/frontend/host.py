@@ -59,6 +59,7 @@ class Host(MultiService):
         self.propose_many = node.propose_many
         self.read = node.read
         self.read_many = node.read_many
+        self.read_each = node.read_each
         self.open_session = node.open_session
         self.propose_in_session = node.propose_in_session
         self.propose_in_sessions = node.propose_in_sessions
@@ -145,11 +146,16 @@ class Host(MultiService):
         """
 
         async def next_answer() -> object:
-            answer = await self.read(request)
-            if is_news(answer):
-                return answer
+            watches = self._node.watches
+            if (index := watches.index_of_known(request, is_news)) is not None:
+                await self.read_many(())
+            else:
+                answer = await self.read(request)
+                index = watches.note_answer(request, answer)
+                if is_news(answer):
+                    return answer
             on_waiting()
-            return await self._node.watches.wait(request, is_news)
+            return await watches.wait(request, is_news, index)
 
         return Deferred.fromCoroutine(next_answer())
 

@@ -86,6 +86,18 @@ class LocalServer:
             self.is_flush_armed = True
             self.clock.callLater(0, self._armed_flush)
 
+    def note_queries(self, began: float) -> None:
+        """
+        This server has evaluated queries since this time. If that took long, a leader sends a heartbeat next.
+
+        A turn has only one tick. With a query of 40 ms in each turn, the ticks alone would send one each 320 ms.
+        """
+        if self.clock.seconds() - began > self.settings.tick_s / 2:
+            raft = self.live_raft()
+            if raft is not None and isinstance(raft.role, Leader):
+                raft.role.send_heartbeat()
+                self.arm_flush()
+
     def _armed_flush(self) -> None:
         self.is_flush_armed = False
         self._flush()

@@ -70,8 +70,9 @@ from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.keyed_commands import KeyedCommands
-from txraft.node.requests.pending import Proposals, Reads, Waiter
+from txraft.node.requests.pending import Proposals, Reads, Separate, Waiter
 from txraft.node.requests.session import Repeating, Session
+from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import Tunnels
 from txraft.node.requests.watches import Watches
@@ -160,12 +161,14 @@ class RaftNode(Service):
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self._apply_index = 0
-        self.watches = Watches(server, self.query, partial(self.read_many, ()))
+        self.slow_queries = slow = SlowQueries(server, forker, state.run, self.why_not_serving)
+        self._reads.finish = slow.finish
+        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
         self.tunnels = Tunnels(server)
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
         self.stale_reads = StaleReads(
-            server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving
+            server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
         )
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
@@ -369,10 +372,19 @@ class RaftNode(Service):
         """Do what `read` does, without a Deferred. See `submit`."""
         self._intake.submit_read((request,), len(request), False, waiter)
 
+    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
+        """Do what `read` does for each request, in much less time. `deliver` gets all outcomes; see `Separate`."""
+        waiter = Separate(deliver, 0, len(requests))
+        try:
+            self._intake.submit_read(requests, max(map(len, requests)), True, waiter)
+        except Refusal as refusal:
+            waiter.errback(refusal)
+
     def end_reads(self, refusal: Refusal) -> None:
         """Fail all reads and watches, because this server's state must not answer them."""
         self._reads.refuse_all(refusal)
         self.watches.end(refusal)
+        self.slow_queries.end(refusal)
 
     # -- operators
 
@@ -815,10 +827,12 @@ class RaftNode(Service):
             return
         seconds, reads = self._clock.seconds, self._reads
         deadline = seconds() + self.settings.apply_slice_ms / 1000
-        if raft.applied_index < self._apply_index:
+        if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
             self.applier.apply_until(raft, self._apply_index, deadline)
         if reads.confirmed:
+            began = seconds()
             reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
+            self._server.note_queries(began)
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()
 

@@ -43,7 +43,7 @@ from txraft.node.diagnosis.reason import Reason
 from txraft.node.identity import restored_alone
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import Forker
-from txraft.server.machine_files import HoldingForker, MachineFiles, files_of
+from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.new_version import check_new_version
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
@@ -146,7 +146,12 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
 def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any) -> list[Service]:
     """Return the node, with the services for its machine's files and source."""
     files = files_of(machine)
-    service = MachineFiles(files, plan.config.data_dir, node, reactor) if files else node
+    service: Any = node
+    if files:
+        service = MachineFiles(files, plan.config.data_dir, node, reactor)
+        forker = HoldingForker(reactor, CHILD_SILENCE_S, files) if hasattr(os, "fork") else None
+        (check := IndexCheck(reactor, files, forker)).setServiceParent(service)
+        node.checks.append(check.reasons)
     if not (getattr(machine, "code", None) or code_of(type(machine))):
         return [service]
     # Imported only if needed: txraft's own machines have no source to keep.

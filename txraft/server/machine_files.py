@@ -1,22 +1,35 @@
-"""What a server does for a machine with a `Database`: it gives its files a place, and stops if they fail."""
+"""What a server does for a `Database`: it gives its files a place, stops if they fail, and checks the indexes."""
 
 from __future__ import annotations
 
+import math
 import os
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from twisted.application.service import MultiService
-from twisted.internet.defer import Deferred, fail
+from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node import RaftNode
+from txraft.node.diagnosis.reason import Reason
 from txraft.node.snapshots.forking import Forker, IForker, Job
+from txraft.util.clock import Periodic
 
 if TYPE_CHECKING:
-    from txraft.typed.model.stores import Files
+    from txraft.typed.model.stores import Files, Store
+
+LOOK_S = 0.25
+"""How often to look whether the rows have been replaced, as by a start, a snapshot or a migration."""
+AGAIN_S = 60.0
+AGAIN_FACTOR = 50
+"""A check that has failed or has found something is repeated after `AGAIN_S`, or after so many times its duration."""
+INLINE_S = 0.05
+"""A server that can't fork checks as much as it can in this time."""
 
 
 def files_of(machine: object) -> Files | None:
@@ -45,6 +58,65 @@ class MachineFiles(MultiService):
         return stopped.addCallback(lambda _: self._files.use(None))
 
 
+class IndexCheck(Periodic):
+    """
+    Looks for stale indexes in a child, whenever this server has got new rows. See `txraft.parts.database.indexes`.
+
+    :param forker: None if this system can't fork.
+    """
+
+    def __init__(self, clock: Any, files: Files, forker: IForker | None) -> None:
+        super().__init__(clock, LOOK_S, self._look)
+        self._clock, self._files, self._forker = clock, files, forker
+        self._checked: tuple[Store, int] | None = None
+        self._child: Deferred[Any] | None = None
+        self._again_at = math.inf
+        self._stale: list[str] = []
+
+    def reasons(self) -> list[Reason]:
+        """See `RaftNode.checks`."""
+        sentence = (
+            f"An index doesn't fit its rows in the table {', '.join(self._stale)}. Its expression gives other values "
+            "than when they were written, as after an update of SQLite. Queries may miss these rows, and UNIQUE may "
+            "take duplicates. When all servers have the same SQLite, run REINDEX in a @migration; "
+            "see docs/database.md#update-sqlite."
+        )
+        return [Reason("stale_index", sentence)] if self._stale else []
+
+    def stopService(self) -> None:
+        super().stopService()
+        if self._child is not None:
+            self._child.cancel()
+
+    def _look(self) -> None:
+        store, now = self._files.store, self._clock.seconds()
+        if self._child is not None:
+            return
+        if store is None or not store.is_open or store.trouble is not None:
+            self._stale, self._checked = [], None
+        elif self._checked != (store, store.installs) or now >= self._again_at:
+            self._checked, self._again_at = (store, store.installs), math.inf
+            self._child = maybeDeferred(self._find, store)
+            self._child.addBoth(self._note, now)
+
+    def _find(self, store: Store) -> Any:
+        find, deadline = store.stale_indexes(), time.monotonic() + INLINE_S
+        if find is None or self._forker is None:
+            return [] if find is None else find(lambda: time.monotonic() > deadline)
+
+        def job(alive: Callable[[], None]) -> bytes:
+            return msgspec.msgpack.encode(find(lambda: bool(alive())))
+
+        return self._forker.run(job).addCallback(msgspec.msgpack.decode)
+
+    def _note(self, found: list[str] | Failure, began: float) -> None:
+        self._child, now = None, self._clock.seconds()
+        if not isinstance(found, Failure):
+            self._stale = found
+        if isinstance(found, Failure) or found:
+            self._again_at = now + max(AGAIN_S, AGAIN_FACTOR * (now - began))
+
+
 @implementer(IForker)
 class HoldingForker:
     """Lets each child read the rows as they were at its fork, while the server goes on writing."""
@@ -57,7 +129,7 @@ class HoldingForker:
             held = [self._files.hold()]
         except DatabaseFailed as error:
             return fail(ChildFailed(str(error), DatabaseFailed.__name__))
-        return self._forker.run(job).addBoth(self._ended, held.clear)
+        return self._forker.run(job, self._files.lock_test()).addBoth(self._ended, held.clear)
 
     def _ended(self, result: Any, release: Callable[[], None]) -> Any:
         release()

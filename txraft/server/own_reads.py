@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from math import inf
+from time import monotonic
+
 from txraft.frontend import ANYBODY, Logins, User
 from txraft.node import RaftNode
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
@@ -28,6 +31,7 @@ class OwnReads:
         self._user: User | None = None
         self._checked: User | None = None
         self._answers = 0
+        self._yield_at = inf  # When the answers have delayed the server's tick for long enough.
 
     @property
     def must_yield(self) -> bool:
@@ -36,13 +40,22 @@ class OwnReads:
 
     def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
         """Return the outcome of a stale query, or None if this server doesn't simply answer it now."""
-        if not self._may_read(self._node.logins):
+        if not self._may_read(self._node.logins) or self._has_had_its_slice():
             return None
         outcome = self._node.stale_reads.answer(request, max_age_ms)
-        if isinstance(outcome, bytes) and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
+        # A slow query is `Unfinished`, and so takes the other way.
+        if type(outcome) is bytes and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
             self._answers += 1
             return outcome
         return None
+
+    def _has_had_its_slice(self) -> bool:
+        """A hundred tasks may each ask once in the same turn. The port answers the rest between the server's work."""
+        if not self._node.stale_reads.is_tick_due:
+            self._yield_at = inf
+            return False
+        self._yield_at = min(self._yield_at, monotonic() + self._node.settings.apply_slice_ms / 1000)
+        return monotonic() >= self._yield_at
 
     def _may_read(self, logins: Logins) -> bool:
         """Return whether the program may read now. After each change of its user, the password is checked again."""

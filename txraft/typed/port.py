@@ -250,9 +250,11 @@ class ClientConnection(Connection):
         """Give the node commands, or queries. Together they take much less of its time than one by one."""
         size = sum([len(request.body) for request in group])
         if isinstance(group[0], Query):
-            outcome = self.host.read_many([query.body for query in group])
-        else:
-            outcome = self.host.propose_in_sessions(_entries(group)).addCallback(self._tell_costs)
+            self.pending += len(group)
+            self.pending_bytes += size
+            self.host.read_each([query.body for query in group], partial(self._answer_queries, group))
+            return
+        outcome = self.host.propose_in_sessions(_entries(group)).addCallback(self._tell_costs)
         # Each call of a pack may have a long result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
@@ -319,6 +321,14 @@ class ClientConnection(Connection):
             self._costs_at = now + COSTS_S
             self.send(encode(Costs(self._machine.call_costs())))
         return outcomes
+
+    def _answer_queries(self, group: list[Query], some: slice, outcomes: list[object]) -> None:
+        queries = group[some]
+        size = sum([len(query.body) for query in queries])
+        try:
+            self._answer_all(outcomes, [query.id for query in queries], len(queries), size)
+        except Exception:
+            self.abort(Failure())
 
     def _answer_all(self, outcomes: Any, request_ids: list[int], calls: int, size: int) -> None:
         self.pending_bytes -= size

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -46,6 +47,7 @@ from txraft.typed.calls.methods import (
 from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.calls.packs import calls_in, encode_outcomes
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
+from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import BugLog, Count
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
@@ -73,6 +75,7 @@ from txraft.typed.versions.migration_entries import Switches, Switching, changes
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, InForce, Schema, Upgrade, follow, upgrades
 from txraft.typed.versions.token_floor import Floor, has_counters
+from txraft.unfinished import Unfinished
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
@@ -143,7 +146,7 @@ class TypedStateMachine:
             # Now, since a deployment may replace the files.
             fingerprinted(each.old)
         stored = [*filter(has_store, [machine, *(each.old for each in self._lineage.migrations)])]
-        self.txraft_files = Files(new_store(stored[0]).descriptors) if stored else None
+        self.txraft_files = Files(new_store(stored[0])) if stored else None
         self.switching = Switching(self, self._lineage, incomplete_calls)
         self.floor = Floor()
         self.txraft_additions = Additions()
@@ -291,7 +294,37 @@ class TypedStateMachine:
         if store.trouble is not None:
             # The client asks another server.
             raise Stopped(str(store.trouble))
+        if not store.interrupted:
+            return outcome
+        # Also if the method has caught the interruption. `query_ended` counts an error.
+        if outcome[:1] != b"=" and (count := self._count_of(request)) is not None:
+            count.errors -= 1
+        unfinished = Unfinished(outcome)
+        unfinished.machine, unfinished.statement = self, store.interrupted
+        return unfinished
+
+    def finish_query(self, request: bytes, limit_s: float) -> bytes:
+        """See `txraft.unfinished.Finisher`."""
+        with self.transactions.store.patient(limit_s) if self.transactions else contextlib.nullcontext():
+            outcome = self.query(request)
+        if isinstance(outcome, Unfinished):
+            why = f"the query was interrupted after {limit_s:g} s (query_timeout); add an index or a LIMIT"
+            return encode_error(DatabaseError(f"{why} for `{outcome.statement}`"))
+        if len(outcome) > MAX_RESULT_BYTES:
+            why = f"the result has {len(outcome)} bytes, and the limit is {MAX_RESULT_BYTES}; return fewer rows"
+            return encode_error(DatabaseError(why))
         return outcome
+
+    def query_ended(self, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
+        """See `txraft.unfinished.Finisher`."""
+        outcome = encode_error(answer) if isinstance(answer, Exception) else answer
+        if (count := self._count_of(request)) is not None:
+            count.errors += outcome[:1] != b"="
+            count.seconds += seconds
+        return outcome
+
+    def _count_of(self, request: bytes) -> Count | None:
+        return self.counts.get(name_of_call(request))
 
     def _repair(self, sql: bytes) -> bytes:
         """Run an operator's statement. The outcome has the number of changed rows."""

@@ -108,7 +108,7 @@ class Operations:
         host = Host(node, node.inspector.server.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
-        self.sql = Sql(host, node.machine)
+        self.sql = Sql(host, node.machine, node.slow_queries.run)
         self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings
         self._refused_names = refused_names

@@ -7,8 +7,11 @@ Every server can do all of it. The routes are POST requests, so the monitoring t
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
@@ -24,8 +27,11 @@ class Sql:
     Only a server with a typed machine imports `txraft.parts`.
     """
 
-    def __init__(self, host: Host, machine: object) -> None:
-        self._host, self._machine = host, machine
+    def __init__(
+        self, host: Host, machine: object, in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]]
+    ) -> None:
+        """:param in_child: see `SlowQueries.run`."""
+        self._host, self._machine, self._in_child = host, machine, in_child
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
@@ -45,14 +51,33 @@ class Sql:
         return SqlTables(part=path, tables=rows)
 
     async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> SqlRows:
-        """Return up to `count` rows of a statement that only reads."""
-        machine = await self._current_machine()
+        """Return up to `count` rows of a statement that only reads. A slow one runs again in a child, like a query."""
+        machine: Any = await self._current_machine()
         from txraft.parts.database import operators
         from txraft.typed.json.json_values import dumps
 
-        with _refusing():
+        def rows() -> SqlRows:
             found = operators.select(machine, sql, tuple(parameters), count)
-        return SqlRows(columns=found.columns, rows_json=dumps(found.rows).decode(), is_cut=found.is_cut)
+            return SqlRows(columns=found.columns, rows_json=dumps(found.rows).decode(), is_cut=found.is_cut)
+
+        def patiently(limit_s: float) -> bytes:
+            try:
+                with operators.store_of(machine).patient(limit_s):
+                    return msgspec.msgpack.encode(rows())
+            except DatabaseError as error:
+                return msgspec.msgpack.encode(str(error))
+
+        with _refusing():
+            store = operators.store_of(machine)
+            try:
+                return rows()
+            except DatabaseError:
+                if not store.interrupted:
+                    raise
+            answer: SqlRows | str = msgspec.msgpack.decode(await self._in_child(patiently, store.interrupted))
+        if isinstance(answer, str):
+            raise BadRequest(answer)
+        return answer
 
     async def write(self, sql: str) -> SqlWritten:
         """

@@ -22,6 +22,7 @@ from twisted.logger import Logger
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
 from txraft.node.diagnosis.meters import Meters
+from txraft.unfinished import Unfinished
 
 LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
@@ -41,7 +42,7 @@ class Waiter(Protocol):
     def errback(self, error: Exception, /) -> None: ...
 
 
-def _tell(method: Callable[[Any], None], outcome: object) -> None:
+def tell(method: Callable[[Any], None], outcome: object) -> None:
     """Call a method of a waiter. Its mistake must neither stop the server nor cost others their answers."""
     try:
         method(outcome)
@@ -76,7 +77,7 @@ def _deferred(waiter: _Waiter) -> Waiter:
 
 def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
     meters.proposals_failed(error, _count(waiter))
-    _tell(_deferred(waiter).errback, error)
+    tell(_deferred(waiter).errback, error)
 
 
 @dataclass(slots=True, eq=False)
@@ -161,12 +162,12 @@ class _Appended:
                 self.next_index = first_index + at
                 if not waiter.missing:
                     waiters.popleft()
-                    _tell(waiter.deferred.callback, waiter.results)
+                    tell(waiter.deferred.callback, waiter.results)
             else:
                 waiters.popleft()
                 at += 1
                 self.next_index = first_index + at
-                _tell(waiter.callback, results[at - 1])
+                tell(waiter.callback, results[at - 1])
         self._meters.applied.add(waited_s, at - start)
 
     def end(self, why: str, kept_index: int) -> None:
@@ -362,23 +363,56 @@ def _as_answer(error: BaseException) -> Exception:
 
 
 @dataclass(slots=True, eq=False)
+class Separate:
+    """
+    The waiter for queries that have only arrived together. They may see different states, and none waits for another.
+
+    :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
+    """
+
+    deliver: Callable[[slice, list[object]], None]
+    first: int
+    stop: int
+
+    def take(self, count: int) -> Separate:
+        """Return a waiter for the first queries. This one keeps the others."""
+        self.first += count
+        return Separate(self.deliver, self.first - count, self.first)
+
+    def callback(self, answers: list[object]) -> None:
+        self.deliver(slice(self.first, self.stop), answers)
+
+    def errback(self, error: Exception) -> None:
+        self.callback([error] * (self.stop - self.first))
+
+
+@dataclass(slots=True, eq=False)
 class _Read:
+    """:ivar begun: the applied index and the first answers, if a slice has ended before the last one."""
+
     requests: Sequence[bytes]
     is_many: bool
     waiter: Waiter
+    begun: tuple[int, list[object]] | None = None
 
-    def answer(self, query: Callable[[bytes], object]) -> None:
-        answers: list[object] = []
-        for request in self.requests:
+    def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
+        """Return the answers up to the end of the slice, or up to one that is `Unfinished`. At least one is new."""
+        # Only a snapshot can have replaced the state.
+        answers = self.begun[1] if self.begun is not None and self.begun[0] == applied_index else []
+        is_new = False
+        for request in self.requests[len(answers) :]:
+            if is_new and is_over():
+                break
             # This is `answer_of` without the call.
             try:
-                answers.append(query(request))
+                answer = query(request)
             except BaseException as error:
-                answers.append(_as_answer(error))
-        if self.is_many:
-            _tell(self.waiter.callback, answers)
-        else:
-            _tell(self.waiter.errback if isinstance(answers[0], Exception) else self.waiter.callback, answers[0])
+                answer = _as_answer(error)
+            answers.append(answer)
+            if type(answer) is Unfinished:
+                break
+            is_new = True
+        return answers
 
 
 @dataclass(slots=True, eq=False)
@@ -404,7 +438,10 @@ class Reads:
     :ivar new: the reads that no leader was asked for yet.
     :ivar confirmed: the reads that wait for the state machine, with their indexes.
     :ivar last_id: the newest read id; 0 before the first one.
+    :ivar finish: takes over a read with a slow query; see `SlowQueries.finish`.
     """
+
+    finish: Callable[[Unfinished, Sequence[bytes], bool, Waiter], None]
 
     def __init__(self, meters: Meters | None = None) -> None:
         self._meters = meters or Meters()
@@ -495,24 +532,63 @@ class Reads:
         for read in reads:
             self.count -= len(read.requests)
             self._meters.reads_refused += len(read.requests)
-            _tell(read.waiter.errback, error)
+            tell(read.waiter.errback, error)
 
     def can_answer(self, applied_index: int) -> bool:
         """Whether a read can be answered once everything up to `applied_index` is applied."""
         return bool(self.confirmed) and self.confirmed[0][0] <= applied_index
 
+    @property
+    def holds_state(self) -> bool:
+        """Whether no entry may be applied now, because the rest of a read needs the state of its first answers."""
+        reads = self.confirmed[0][1].reads if self.confirmed else ()
+        return bool(reads) and reads[0].begun is not None
+
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
-        """Answer the reads whose index is applied. Stop once `is_over` returns true, but answer at least one."""
+        """Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query."""
         is_late = False
         while not is_late and self.can_answer(applied_index):
             batch = self.confirmed[0][1]
             reads, answered = batch.reads, 0
             while reads and not is_late:
-                read = reads.popleft()
-                self.count -= len(read.requests)
-                answered += len(read.requests)
-                read.answer(query)
+                read = reads[0]
+                answers = read.evaluate(applied_index, query, is_over)
+                if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
+                    answered += self._answer_partly(reads, answers, applied_index)
+                else:
+                    reads.popleft()
+                    self.count -= len(answers)
+                    answered += len(answers)
+                    if read.is_many:
+                        tell(read.waiter.callback, answers)
+                    else:
+                        waiter = read.waiter
+                        tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
                 is_late = is_over()
             self._meters.reads.add(self._meters.seconds() - batch.began, answered)
             if self.confirmed and not self.confirmed[0][1].reads:
                 self.confirmed.popleft()
+
+    def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
+        """The first read lacks answers, or its last one is `Unfinished`. Return how many queries have left."""
+        read, is_slow = reads[0], type(answers[-1]) is Unfinished
+        requests, waiter = read.requests, read.waiter
+        if not isinstance(waiter, Separate):
+            if not is_slow:
+                read.begun = applied_index, answers
+                return 0
+            reads.popleft()
+            self.count -= len(requests)
+            self.finish(answers[-1], requests, read.is_many, waiter)
+            return len(requests)
+        # Before any callback, which may refuse the rest.
+        count, read.requests = len(answers), requests[len(answers) :]
+        quick, slow = waiter.take(count - is_slow), waiter.take(is_slow)
+        self.count -= count
+        if not read.requests:
+            reads.popleft()
+        if is_slow:
+            self.finish(answers.pop(), requests[count - 1 : count], True, slow)
+        if answers:
+            tell(quick.callback, answers)
+        return count

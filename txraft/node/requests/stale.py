@@ -26,7 +26,9 @@ from txraft.core.raft import Raft
 from txraft.errors import Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import Waiter, answer_of
+from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.snapshots.transfer import SnapshotReceiver
+from txraft.unfinished import Unfinished
 
 _NEVER = -(1 << 62)
 
@@ -92,10 +94,11 @@ class StaleReads:
         submit_read: Callable[[bytes, Waiter], None],
         receiver: SnapshotReceiver,
         why_not_serving: Callable[[], Refusal | None],
+        slow: SlowQueries,
     ) -> None:
         self._server, self._clock, self._query = server, server.clock, query
         self._submit_read, self._receiver, self._why_not_serving = submit_read, receiver, why_not_serving
-        self._age = _Age()
+        self._slow, self._age = slow, _Age()
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
 
     def tick(self, raft: Raft) -> None:
@@ -112,7 +115,7 @@ class StaleReads:
         return self._clock.seconds() * 1000 - self._age.current_at_ms
 
     def answer(self, request: bytes, max_age_ms: int) -> object:
-        """Return the machine's answer now. Or return the `Refusal`, or the exception that the machine has raised."""
+        """Return the machine's answer now, which may be `Unfinished`. Or return its exception, or the `Refusal`."""
         try:
             self._require_fit(self._server.running_raft(len(request)), max_age_ms)
         except Refusal as refusal:
@@ -150,14 +153,16 @@ class StaleReads:
             self._clock.callLater(0, self._answer_slice)
 
     def _answer_slice(self) -> None:
-        deadline = self._clock.seconds() + self._server.settings.apply_slice_ms / 1000
+        began = self._clock.seconds()
+        deadline = began + self._server.settings.apply_slice_ms / 1000
         while self._waiting:
             request, max_age_ms, waiter = self._waiting.popleft()
             with _log.failuresHandled("cannot deliver an answer"):
                 self._deliver(request, max_age_ms, waiter)
             if self._waiting and self._clock.seconds() >= deadline:
                 self._clock.callLater(0, self._answer_slice)
-                return
+                break
+        self._server.note_queries(began)
 
     def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         if max_age_ms < self._age_ms <= self._server.settings.max_election_timeout:
@@ -169,5 +174,7 @@ class StaleReads:
                 waiter.errback(refusal)
         elif isinstance(answer := self.answer(request, max_age_ms), Exception):
             waiter.errback(answer)
+        elif type(answer) is Unfinished:
+            self._slow.finish(answer, (request,), False, waiter)
         else:
             waiter.callback(answer)

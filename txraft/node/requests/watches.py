@@ -5,6 +5,9 @@ After entries were applied, this server evaluates the queries again on its own s
 it evaluated least recently, and rests after each slice. So watches can't take all of its time, however many there are.
 Under load, a watch skips answers, but never the last one.
 
+A slow query runs in a child, for all its watches at once; see `txraft.node.requests.slow_queries`. Then that query
+rests, also if its clients ask again. So the number of forks doesn't grow with the number of writes.
+
 A server that has lost the leader would watch an old state. So it asks regularly how far its state must be, as for any
 read. If it gets no answer, it ends all watches, and the clients go to another server.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import attrs
@@ -22,11 +26,14 @@ from twisted.python.failure import Failure
 
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import answer_of
+from txraft.node.requests.slow_queries import SlowQueries
+from txraft.unfinished import Unfinished
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
 REST = 4
-"""How many times longer than a slice the pause after it is."""
+"""How many times longer than a slice the pause after it is. The same holds for the run of a slow query."""
+MIN_SLOW_REST_S = 1.0
 
 CONFIRM_S = 2.0
 """How often this server makes sure that its state isn't outdated."""
@@ -34,36 +41,84 @@ CONFIRM_S = 2.0
 
 @attrs.define(eq=False)
 class _Watch:
-    """:ivar index: the applied index at which the query was last evaluated."""
+    """
+    :ivar index: the applied index at which the query was last evaluated.
+    :ivar min_index: that at which the watch began. The answer from an earlier state would go back.
+    """
 
     request: bytes
     is_news: Callable[[object], bool]
     index: int
+    min_index: int
+
+
+@attrs.define(eq=False)
+class _Slow:
+    """
+    A slow query whose child runs, or that rests. Its watches wait here meanwhile.
+
+    :ivar rest: None while the child runs.
+    :ivar answer: the newest one, from the state at `index`. That is 0 until there is one.
+    """
+
+    watches: dict[Deferred[Any], _Watch] = attrs.Factory(dict)
+    rest: IDelayedCall | None = None
+    answer: object = None
+    index: int = 0
+
+    def note(self, answer: object, index: int) -> None:
+        if index >= self.index:
+            self.answer, self.index = answer, index
 
 
 class Watches:
     """The watches of one server."""
 
     def __init__(
-        self, server: LocalServer, query: Callable[[bytes], object], read: Callable[[], Deferred[Any]]
+        self,
+        server: LocalServer,
+        query: Callable[[bytes], object],
+        read: Callable[[], Deferred[Any]],
+        slow_queries: SlowQueries,
     ) -> None:
         """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
         self._server, self._clock, self._query, self._read = server, server.clock, query, read
         # The query that was evaluated least recently comes first.
         self.waiting: OrderedDict[Deferred[Any], _Watch] = OrderedDict()
+        self._slow_queries = slow_queries
+        self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
         self._confirmation: IDelayedCall | None = None
         self._is_confirming = False
 
     def __len__(self) -> int:
-        return len(self.waiting)
+        return len(self.waiting) + sum(len(each.watches) for each in self._slow.values())
 
-    def wait(self, request: bytes, is_news: Callable[[object], bool]) -> Deferred[Any]:
+    def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
+        """If a query is slow, and its last answer is no news, return the index for `wait`. Else None: read first."""
+        slow = self._slow.get(request)
+        if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
+            return None
+        return slow.index
+
+    def note_answer(self, request: bytes, answer: object) -> int | None:
+        """Call this in the callback of the read with which a watch begins. Return the index for `wait`."""
+        run = self._slow_queries.delivering
+        if run is None:
+            return None
+        if request not in self._slow:
+            self._slow[request] = _Slow()
+            self._rest(request, run.seconds)
+        self._slow[request].note(answer, run.index)
+        return run.index
+
+    def wait(self, request: bytes, is_news: Callable[[object], bool], index: int | None = None) -> Deferred[Any]:
         """
         Wait for an answer that the caller doesn't know yet. Cancel the Deferred to end the watch.
 
-        Call this in the callback of `RaftNode.read` for the same request. The state must not change in between.
+        Call this in the callback of `RaftNode.read` for the same request. The state must not change in between, unless
+        `index` says which state the caller knows.
 
         Fails with `NotLeader` if this server has lost the leader, with `Stopped`, or with the exception of the query
         or of `is_news`.
@@ -72,11 +127,24 @@ class Watches:
         """
         raft = self._server.live_raft()
         assert raft is not None
-        waiter: Deferred[Any] = Deferred(self.waiting.__delitem__)
-        self.waiting[waiter] = _Watch(request, is_news, raft.applied_index)
+        waiter: Deferred[Any] = Deferred(partial(self._forget, request))
+        self._add(waiter, _Watch(request, is_news, raft.applied_index if index is None else index, raft.applied_index))
         if self._confirmation is None and not self._is_confirming:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
         return waiter
+
+    def _add(self, waiter: Deferred[Any], watch: _Watch) -> None:
+        if watch.request in self._slow:
+            self._slow[watch.request].watches[waiter] = watch
+            return
+        self.waiting[waiter] = watch
+        if (raft := self._server.live_raft()) is not None and watch.index < raft.applied_index:
+            self.waiting.move_to_end(waiter, last=False)
+            self.note(raft.applied_index)
+
+    def _forget(self, request: bytes, waiter: Deferred[Any]) -> None:
+        if self.waiting.pop(waiter, None) is None and request in self._slow:
+            self._slow[request].watches.pop(waiter, None)
 
     def note(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
@@ -102,25 +170,55 @@ class Watches:
 
     def _evaluate_first(self, applied_index: int) -> None:
         waiter, watch = next(iter(self.waiting.items()))
-        answer = answer_of(self._query, watch.request)
-        try:
-            is_news = not isinstance(answer, Exception) and watch.is_news(answer)
-        except Exception as error:
-            # Otherwise this watch would stay the first, and no other one would be evaluated again.
-            answer = error
-        if isinstance(answer, Exception):
-            del self.waiting[waiter]
-            waiter.errback(answer)
-        elif is_news:
-            del self.waiting[waiter]
-            waiter.callback(answer)
-        else:
+        if watch.request in self._slow:
+            self._add(waiter, self.waiting.pop(waiter))
+        elif type(answer := answer_of(self._query, watch.request)) is Unfinished:
+            slow = self._slow[watch.request] = _Slow({waiter: self.waiting.pop(waiter)})
+            done: Deferred[Any] = Deferred()
+            done.addBoth(self._finished, watch.request, slow, applied_index)
+            self._slow_queries.finish(answer, (watch.request,), False, done)
+        elif not self._has_ended(waiter, watch, answer):
             watch.index = applied_index
             self.waiting.move_to_end(waiter)
 
+    def _has_ended(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
+        """Give the caller an answer that is news, or an error."""
+        try:
+            is_news = isinstance(answer, Exception) or watch.is_news(answer)
+        except Exception as error:
+            # Otherwise this watch would stay the first, and no other one would be evaluated again.
+            answer, is_news = error, True
+        if is_news:
+            self._forget(watch.request, waiter)
+            waiter.errback(answer) if isinstance(answer, Exception) else waiter.callback(answer)
+        return is_news
+
+    # -- slow queries
+
+    def _finished(self, outcome: object, request: bytes, slow: _Slow, first_index: int) -> None:
+        if self._slow.get(request) is not slow:
+            return
+        run, answer = self._slow_queries.delivering, outcome.value if isinstance(outcome, Failure) else outcome
+        index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
+        slow.note(answer, index)
+        self._rest(request, seconds)
+        for waiter, watch in [*slow.watches.items()]:
+            # An earlier callback may have ended it.
+            if waiter in slow.watches and index >= watch.min_index and not self._has_ended(waiter, watch, answer):
+                watch.index = index
+
+    def _rest(self, request: bytes, seconds: float) -> None:
+        self._slow[request].rest = self._clock.callLater(max(MIN_SLOW_REST_S, REST * seconds), self._wake, request)
+
+    def _wake(self, request: bytes) -> None:
+        for waiter, watch in self._slow.pop(request).watches.items():
+            self._add(waiter, watch)
+
+    # -- the leader
+
     def _confirm(self) -> None:
         self._confirmation = None
-        if self.waiting:
+        if len(self):
             self._is_confirming = True
             self._read().addCallbacks(self._confirmed, self._not_confirmed)
 
@@ -139,5 +237,11 @@ class Watches:
             if call is not None:
                 call.cancel()
         self._evaluation = self._confirmation = None
+        while self._slow:
+            slow = self._slow.popitem()[1]
+            self.waiting.update(slow.watches)
+            slow.watches.clear()
+            if slow.rest is not None:
+                slow.rest.cancel()
         while self.waiting:
             self.waiting.popitem()[0].errback(error)

@@ -4,19 +4,21 @@ Jobs in forked child processes. A child is a copy of this process at that moment
 A child has no reactor, threads, logging, signal handlers, or files and sockets of the parent, and exits with
 `os._exit`. A lock that another thread held during the fork stays locked in the child. So a job may use files and pure
 functions, but nothing that may wait for a lock. A child that does wait is killed after a timeout, because it reports
-nothing.
+nothing. A library's locks can be tested at the child's start: see `Forker`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
+import resource
 import select
 import signal
 import warnings
 from collections.abc import Callable, Collection
 from itertools import pairwise
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IDelayedCall, IReadDescriptor
@@ -27,6 +29,12 @@ from txraft.errors import ChildFailed
 
 Job = Callable[[Callable[[], None]], bytes | None]
 
+LOCK_TESTS_S = (0.005, 0.005, 0.01, 0.01, 0.02, 1.0)
+"""How long a child may take to test its locks, in each attempt. The parent waits for all but the last."""
+
+_START_S = 0.05
+"""How much longer the parent waits, since a busy host may not run the child at once."""
+_ALIVE_S = 0.05
 _REAP_S = 0.01
 _REPORT_FD = 3
 _LENGTH_BYTES = 4
@@ -36,8 +44,42 @@ _running: set[int] = set()
 
 
 def has_children() -> bool:
-    """Return whether a job is running. Each child may need as much memory as this process."""
+    """Return whether a job is running that isn't `Bounded`. Each may need as much memory as this process."""
     return bool(_running)
+
+
+class Bounded(NamedTuple):
+    """
+    A job with a user's code, which shows no signs of life and may need any memory. The caller limits its time.
+
+    :ivar max_bytes: on Linux, it gets a `MemoryError` if it needs more than this beyond its parent's memory.
+    """
+
+    work: Callable[[], bytes]
+    max_bytes: int
+
+    def __call__(self, alive: Callable[[], None]) -> bytes:
+        return self.work()
+
+    def in_child(self, alive: Callable[[], None]) -> bytes:
+        """Do the work within the limit. This changes the whole process."""
+        with contextlib.suppress(OSError), open("/proc/self/statm") as sizes:
+            limit = int(sizes.read().split()[0]) * resource.getpagesize() + self.max_bytes
+            soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+            if soft == resource.RLIM_INFINITY or limit < soft:
+                resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
+        # If the host runs out of memory first, the kernel kills this process, and not the server.
+        with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
+            score.write("1000")
+        # Only the work's own garbage is collected.
+        gc.freeze()
+        gc.enable()
+        signal.signal(signal.SIGALRM, lambda *_: alive())
+        signal.setitimer(signal.ITIMER_REAL, _ALIVE_S, _ALIVE_S)
+        try:
+            return self.work()
+        finally:
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
 
 
 class IForker(Interface):
@@ -62,7 +104,29 @@ class Forker:
         self._reactor = reactor
         self._silence_s = silence_s
 
-    def run(self, job: Job) -> Deferred[bytes | None]:
+    def run(self, job: Job, take_locks: Callable[[], None] | None = None) -> Deferred[bytes | None]:
+        """
+        See `IForker`.
+
+        :param take_locks: takes and releases the locks that the job needs, and that another thread may hold now. A
+            child in which that hangs is replaced before this returns, so the next one has the same state.
+        """
+        try:
+            for limit_s in LOCK_TESTS_S:
+                pid, reports = self._start(job, take_locks, limit_s)
+                if take_locks is None or limit_s == LOCK_TESTS_S[-1] or not _dies_at_once(reports, limit_s + _START_S):
+                    break
+                os.close(reports)
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(pid, 0)
+        except OSError as error:
+            return fail(ChildFailed(f"fork failed: {error.strerror}"))
+        if not isinstance(job, Bounded):
+            _running.add(pid)
+        return _Child(self._reactor, pid, reports, self._silence_s).done
+
+    def _start(self, job: Job, take_locks: Callable[[], None] | None, limit_s: float) -> tuple[int, int]:
+        """Return the child's pid, and the pipe with its reports."""
         reports, report_to = os.pipe()
         parent = os.getpid()
         # The child collects no garbage: that would copy the pages of all objects, and run their finalizers.
@@ -73,16 +137,23 @@ class Forker:
         try:
             pid = _fork()
             if pid == 0:
-                _be_child(job, parent, report_to, self._kept)
-        except OSError as error:
+                _be_child(job, parent, report_to, self._kept, take_locks, limit_s)
+        except OSError:
             os.close(reports)
-            return fail(ChildFailed(f"fork failed: {error.strerror}"))
+            raise
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             if collects:
                 gc.enable()
             os.close(report_to)
-        return _Child(self._reactor, pid, reports, self._silence_s).done
+        return pid, reports
+
+
+def _dies_at_once(reports: int, wait_s: float) -> bool:
+    """Wait for a child's first sign of life. Return whether the child has ended without one."""
+    poll = select.poll()
+    poll.register(reports, select.POLLIN)
+    return any(not events & select.POLLIN for _, events in poll.poll(wait_s * 1000))
 
 
 def _fork() -> int:
@@ -92,7 +163,9 @@ def _fork() -> int:
         return os.fork()
 
 
-def _be_child(job: Job, parent: int, report_to: int, kept: Collection[int]) -> NoReturn:
+def _be_child(
+    job: Job, parent: int, report_to: int, kept: Collection[int], take_locks: Callable[[], None] | None, limit_s: float
+) -> NoReturn:
     try:
         # Close the lock file first. If the parent were killed now, its successor couldn't lock the data directory.
         _keep_only(report_to, kept)
@@ -103,6 +176,11 @@ def _be_child(job: Job, parent: int, report_to: int, kept: Collection[int]) -> N
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        if take_locks is not None:
+            # The signal ends this process.
+            signal.setitimer(signal.ITIMER_REAL, limit_s)
+            take_locks()
+            signal.setitimer(signal.ITIMER_REAL, 0)
 
         def alive() -> None:
             if os.getppid() != parent:
@@ -110,7 +188,7 @@ def _be_child(job: Job, parent: int, report_to: int, kept: Collection[int]) -> N
             _report(_ALIVE)
 
         alive()
-        result = job(alive) or b""
+        result = (job.in_child if isinstance(job, Bounded) else job)(alive) or b""
         # Unlike a sign of life, this must arrive whole.
         os.set_blocking(_REPORT_FD, True)
         with open(_REPORT_FD, "wb", closefd=False) as pipe:
@@ -168,7 +246,6 @@ class _Child:
         self.done: Deferred[bytes | None] = Deferred(lambda _: self._kill("given up"))
         self._reactor = reactor
         self._pid = pid
-        _running.add(pid)
         self._reports = reports
         self._silence_s = silence_s
         self._heard = bytearray()

@@ -14,6 +14,7 @@ never synced, so no start can find it, let alone trust it.
 | `values` | parameters, and rows as objects |
 | `counters` | AUTOINCREMENT across a migration |
 | `schema` | the tables: whether they are as declared, and a digest of their rows |
+| `indexes` | finds indexes that another SQLite has made stale |
 | `pages` | the file, with checksums, and frozen views of it for forked children |
 | `tokens` | the words of SQL |
 | `operators` | what `raftctl sql` and the dashboard need |

@@ -139,6 +139,20 @@ class Connection:
         self.is_late, self._machine = bool, None
         del self.pages
 
+    @property
+    def raws(self) -> list[apsw.Connection | None]:
+        """All connections of apsw that this one uses."""
+        return [self.raw, self._dates.raw]
+
+    @property
+    def file_trouble(self) -> DatabaseFailed | None:
+        """What has gone wrong with the database's own file."""
+        return self._files.main.trouble
+
+    def sort_in_memory(self, is_in_memory: bool) -> None:
+        """Let large sorts use no disk, so that they can't take the space of the log."""
+        self._files.is_in_memory = is_in_memory
+
     def _on_reading(self) -> None:
         # `count(*)` reads a whole table in one step.
         if self.is_late():
@@ -269,6 +283,8 @@ class Connection:
         """Return a new exception. The traceback of apsw's has lines of C, which must not get into a result."""
         if self._files.main.trouble is not None:
             return self._files.main.trouble
+        if self._files.is_in_memory and _is_out_of_memory(error):
+            return MemoryError()
         if isinstance(error, apsw.ConstraintError):
             return ConstraintError(str(error))
         if isinstance(error, apsw.FullError):
@@ -386,6 +402,13 @@ class Connection:
         return self._fixed if statement is None or statement.writes else []
 
 
+def _is_out_of_memory(error: BaseException | None) -> bool:
+    """An error in a callback may come as the context of SQLite's own."""
+    if isinstance(error, MemoryError | apsw.NoMemError):
+        return True
+    return error is not None and _is_out_of_memory(error.__context__)
+
+
 def _why_refused(name: str) -> str:
     return f"{name}() can differ between servers; {_REFUSED[name]}"
 
@@ -486,6 +509,7 @@ class _Files(apsw.VFS):
 
     def __init__(self, main: _Main, julian_ms: Callable[[], int]) -> None:
         self.name, self.main, self._julian_ms = f"txraft-{next(_numbers)}", main, julian_ms
+        self.is_in_memory = False
         super().__init__(self.name, "")
 
     def release(self) -> None:
@@ -495,7 +519,9 @@ class _Files(apsw.VFS):
 
     def xOpen(self, name: Any, flags: list[int]) -> Any:
         flags[1] = flags[0]
-        return self.main if flags[0] & apsw.SQLITE_OPEN_MAIN_DB else _Scratch(new_file(self.main.pages.file.directory))
+        if flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
+            return self.main
+        return _Scratch(new_file(None if self.is_in_memory else self.main.pages.file.directory))
 
     def xCurrentTimeInt64(self) -> int:
         return self._julian_ms()

@@ -48,7 +48,8 @@ def database_path(machine: object) -> str | None:
     return None if transactions is None else str(transactions.path)
 
 
-def _store(machine: Any) -> Store:
+def store_of(machine: Any) -> Store:
+    """Return the store of the active version. :raises DatabaseError: there is none."""
     if database_path(machine) is None:
         raise DatabaseError("this cluster's state machine has no Database; see docs/database.md")
     store: Store = machine.transactions.store
@@ -63,7 +64,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
 
     :raises DatabaseError: with a message for the operator.
     """
-    with _store(machine).reading() as connection:
+    with store_of(machine).reading() as connection:
         statement = connection.check(sql, parameters, may_explain=True)
         if statement.changes_schema:
             raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")
@@ -82,7 +83,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
 
 def tables(machine: object) -> list[Table]:
     """Return the tables and views, by name. All counts together have a query's time limit."""
-    store, found = _store(machine), []
+    store, found = store_of(machine), []
     listed = "SELECT name, type, sql FROM sqlite_schema WHERE type IN ('table', 'view') ORDER BY name"
     for name, kind, sql in store.connection.own(listed):
         if not name.startswith("sqlite_"):
@@ -104,7 +105,7 @@ def repair_entry(machine: object, sql: str) -> bytes:
 
     :raises DatabaseError: the statement is wrong, fails, or takes too long.
     """
-    with _store(machine).reading(may_try=True) as connection:
+    with store_of(machine).reading(may_try=True) as connection:
         statement = connection.check(sql, ())
         if statement.changes_schema:
             raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")

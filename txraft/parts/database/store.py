@@ -10,17 +10,18 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from twisted.logger import Logger
 
-from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
-from txraft.parts.database import extending, schema
+from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement, Stopped
+from txraft.parts.database import extending, indexes, schema
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
-from txraft.parts.database.engine import apsw
+from txraft.parts.database.engine import apsw, may_be_busy, take_all_locks
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
@@ -28,7 +29,9 @@ from txraft.parts.database.values import checked
 QUERY_S = 0.05
 """A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
 QUERY_WALL_S = 1.0
-"""The same for a query that waits for the disk."""
+"""The same for a query that waits for the disk or for the processor."""
+FORKING_WALL_S = 0.1
+"""It replaces `QUERY_WALL_S` on a server that can run the query again in a child."""
 SLOW_S = 0.1
 """A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
@@ -70,6 +73,8 @@ class Store:
         self.trouble: DatabaseFailed | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] | None = None
         self.is_active = True
+        self.interrupted = ""
+        self.installs = 0
         self._part = part
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
@@ -82,6 +87,8 @@ class Store:
         self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
         self._began: tuple[float, float] | None = None
         self._log_at = 0.0
+        self._wall_s = QUERY_WALL_S
+        self._patient_until: float | None = None
         self._counters = Counters()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Store:
@@ -132,6 +139,7 @@ class Store:
             self.install(pages)
 
     def install(self, pages: Pages) -> None:
+        self.installs += 1
         self._disconnect()
         with self._guarded():
             connection = self._connection = Connection(pages, self._part)
@@ -198,7 +206,8 @@ class Store:
         except BaseException as error:
             self._require_transaction(connection)
             if isinstance(error, Interrupted):
-                raise too_slow(sql) from None
+                self.interrupted = self.interrupted or shown(sql)
+                raise DatabaseError(self._too_slow(sql)) from None
             raise
 
     def _require_transaction(self, connection: Connection) -> None:
@@ -336,10 +345,38 @@ class Store:
     # -- time
 
     def begin_query(self) -> None:
-        self._is_query, self._began = True, None
+        self._is_query, self._began, self.interrupted = True, None, ""
+        self._wall_s = FORKING_WALL_S if self.directory is not None and hasattr(os, "fork") else QUERY_WALL_S
 
     def end_query(self) -> None:
         self._is_query = False
+
+    @contextlib.contextmanager
+    def patient(self, limit_s: float) -> Iterator[None]:
+        """
+        Let queries take this long in all. See `Store`.
+
+        A child can go on with the server's connection, since it only reads: `freeze` has ended the transaction.
+        """
+        connection = self.connection
+        connection.sort_in_memory(True)
+        self._patient_until = time.monotonic() + limit_s
+        try:
+            yield
+        except (Stopped, DatabaseFailed) as error:
+            # Only damage concerns the server. A child that is short of memory may fail in any way.
+            raise connection.file_trouble or DatabaseError(f"a slow query has failed: {error}") from None
+        finally:
+            self._patient_until = None
+            connection.sort_in_memory(False)
+
+    def _too_slow(self, sql: str, is_repair: bool = False) -> str:
+        """Return the message for a statement that was interrupted."""
+        when = f"after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile"
+        if is_repair:
+            return f"the repair was interrupted {when}; use a narrower WHERE on an index for `{shown(sql)}`"
+        when = when if self._patient_until is None else "at the end of query_timeout"
+        return f"the query was interrupted {when}; add an index or a LIMIT for `{shown(sql)}`"
 
     def _is_late(self) -> bool:
         """The time counts from the first call, so a quick command or query never reads a clock."""
@@ -347,8 +384,10 @@ class Store:
             return False
         cpu_s, wall_s = time.thread_time(), time.monotonic()
         self._began = self._began or (cpu_s, wall_s)
+        if self._is_query and self._patient_until is not None:
+            return wall_s > self._patient_until
         if self._is_query:
-            return cpu_s - self._began[0] > QUERY_S or wall_s - self._began[1] > QUERY_WALL_S
+            return cpu_s - self._began[0] > QUERY_S or wall_s - self._began[1] > self._wall_s
         if wall_s - self._began[1] > SLOW_S and wall_s >= self._log_at:
             self._log_at = wall_s + LOG_PAUSE_S
             _log.warn(
@@ -371,10 +410,12 @@ class Store:
             if may_try:
                 connection.own("BEGIN")
             self.begin_query()
+            self._wall_s = QUERY_WALL_S if may_try else self._wall_s
             try:
                 yield connection
             except Interrupted:
-                raise too_slow(connection.sql, is_repair=may_try) from None
+                self.interrupted = shown(connection.sql)
+                raise DatabaseError(self._too_slow(connection.sql, is_repair=may_try)) from None
             finally:
                 self.end_query()
                 self._require_transaction(connection)
@@ -386,7 +427,20 @@ class Store:
         self.execute(sql, ())
         return self.connection.raw.changes()
 
-    # -- snapshots and digests. A forked child uses only a view, and never the server's connection
+    # -- snapshots and digests. Their children use only a view, and never the server's connection
+
+    def lock_test(self) -> Callable[[], None] | None:
+        return take_all_locks if may_be_busy(self._connection.raws if self._connection else ()) else None
+
+    def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
+        with self._guarded():
+            tables = indexes.computing_tables(self.connection)
+
+        def find(is_late: Callable[[], bool]) -> list[str]:
+            with self._guarded(), contextlib.closing(Connection(self.freeze(), self._part)) as connection:
+                return indexes.stale(connection, tables, is_late)
+
+        return find if tables else None
 
     def freeze(self) -> Pages:
         return self._flushed().pages.freeze()
@@ -441,12 +495,3 @@ def _require_stack(frames: int) -> None:
 
 def _has_broken_keys(connection: Connection) -> bool:
     return bool(connection.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
-
-
-def too_slow(sql: str, is_repair: bool = False) -> DatabaseError:
-    """Return the error of a statement that was interrupted."""
-    what, advice = ("repair", "use a narrower WHERE on an index") if is_repair else ("query", "add an index or a LIMIT")
-    return DatabaseError(
-        f"the {what} was interrupted after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile; "
-        f"{advice} for `{shown(sql)}`"
-    )

@@ -16,6 +16,7 @@ from txraft.sessions.results import NotKeepable, encode_answer
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
 from txraft.typed.state_machine import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS, TypedStateMachine
+from txraft.unfinished import Unfinished
 
 MAX_ROUNDS = 10_000
 """So often may a machine wake, or get a command of the leader, at one moment."""
@@ -75,6 +76,8 @@ class Replica:
 
     def _query(self, request: bytes, seen: bytes | None) -> bytes | Exception | None:
         outcome = self.typed.query(request)
+        if isinstance(outcome, Unfinished):
+            outcome = self.typed.finish_query(request, NodeSettings(server_id="memory").query_timeout / 1000)
         if len(outcome) > MAX_RESULT_BYTES:
             return AnswerNotKept(f"the result has {len(outcome)} bytes, and the limit is {MAX_RESULT_BYTES}")
         return None if seen is not None and digest(outcome) == seen else outcome

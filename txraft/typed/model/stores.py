@@ -14,6 +14,7 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from types import MethodType
 from typing import Any, Protocol, TypeVar, cast
 
@@ -63,6 +64,8 @@ class Store(Nested, Protocol):
     :ivar trouble: what has gone wrong on this server. From then on each method raises it, whatever a command catches.
     :ivar on_trouble: called once with that.
     :ivar is_active: whether the active version has the store. That only changes messages.
+    :ivar interrupted: the statement at which the last query was interrupted; empty if it wasn't.
+    :ivar installs: how often its content was replaced.
     :ivar libraries: the names and versions of what decides its results.
     :ivar descriptors: the open files that a forked child needs.
     """
@@ -72,6 +75,8 @@ class Store(Nested, Protocol):
     on_trouble: Callable[[DatabaseFailed], None] | None
     is_active: bool
     is_open: bool
+    interrupted: str
+    installs: int
     libraries: Sequence[tuple[str, str]]
     descriptors: Collection[int]
 
@@ -110,6 +115,19 @@ class Store(Nested, Protocol):
 
     def end_query(self) -> None:
         """End the limit."""
+
+    def patient(self, limit_s: float) -> AbstractContextManager[None]:
+        """Give the queries in the body this long, instead of their short limit. They may raise `MemoryError`."""
+
+    def lock_test(self) -> Callable[[], None] | None:
+        """Return what a child that is forked now must test first, or None; see `Forker.run`."""
+
+    def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
+        """
+        Return a slow function that names the tables whose indexes don't fit their rows. None: no table can have one.
+
+        It calls its argument now and then, and gives up if that returns True.
+        """
 
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
@@ -311,8 +329,9 @@ class Files:
     :ivar descriptors: see `Store`.
     """
 
-    def __init__(self, descriptors: Collection[int]) -> None:
-        self.descriptors = descriptors
+    def __init__(self, unused: Store) -> None:
+        """:param unused: a store of the kind that one of the classes has."""
+        self.descriptors, self._unused = unused.descriptors, unused
         self.directory: str | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None
         self.store: Store | None = None
@@ -329,6 +348,10 @@ class Files:
         self.store = store
         if store is not None:
             store.directory, store.on_trouble = self.directory, lambda error: self.on_trouble(error)
+
+    def lock_test(self) -> Callable[[], None] | None:
+        """See `Store`. The child of a migration may make the first store."""
+        return (self.store or self._unused).lock_test()
 
     def hold(self) -> object:
         """Call this before a fork, and keep the result until the child has ended. :raises DatabaseFailed:"""

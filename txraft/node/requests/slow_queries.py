@@ -1,0 +1,203 @@
+"""
+Slow queries: a query that the machine has interrupted runs again in a forked child, while the server goes on.
+
+The child sees the state as it was at its fork. That is the state of the first attempt, or a later one if the query had
+to wait for a child. Either was this server's state between the call and its answer, so a linearizable read stays
+linearizable, and a stale one keeps its bound.
+
+No result leaves a server that has stopped serving since the call, even if it serves again by then: `end` kills the
+children, and fails all that wait. Snapshots and digests have children of their own, and never wait for these.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from txraft.errors import ChildFailed, DatabaseError, DatabaseFailed, Refusal, Stopped
+from txraft.node.local_server import LocalServer
+from txraft.node.requests.pending import Waiter, tell
+from txraft.node.snapshots.forking import Bounded, IForker
+from txraft.unfinished import Unfinished
+
+MAX_CHILDREN = 2
+MAX_WAITING = 100
+"""So many different queries run at a time, and so many more wait for a child."""
+
+MAX_BYTES = 1 << 30
+"""The memory that a child may need beyond what it shares with the server."""
+
+Work = Callable[[float], bytes]
+"""Computes a result from the state, within so many seconds."""
+
+
+@attrs.define(eq=False)
+class Run:
+    """
+    One run of a slow query, for all who have asked for it.
+
+    :ivar index: the last entry in the state that its child sees.
+    :ivar seconds: how long that child has run.
+    """
+
+    key: Hashable
+    work: Work
+    statement: str
+    timer: IDelayedCall | None = None
+    child: Deferred[Any] | None = None
+    waiters: list[Deferred[bytes]] = attrs.Factory(list)
+    index: int = 0
+    began: float = 0.0
+    seconds: float = 0.0
+
+
+class SlowQueries:
+    """
+    The slow queries of one server.
+
+    :ivar delivering: the run whose result a callback is getting; else None. The server's state may be newer by now.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        forker: IForker | None,
+        in_context: Callable[..., Any],
+        why_not_serving: Callable[[], Refusal | None],
+    ) -> None:
+        """:param in_context: see `State.run`."""
+        self._server, self._clock, self._forker = server, server.clock, forker
+        self._in_context, self._why_not_serving = in_context, why_not_serving
+        self._limit_s = server.settings.query_timeout / 1000
+        self._running: list[Run] = []
+        self._waiting: list[Run] = []
+        self.delivering: Run | None = None
+
+    def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
+        """Give `waiter` the answers from one state, like `Reads.add`. `first` is what one of the queries has given."""
+        machine = first.machine
+
+        def work(limit_s: float) -> bytes:
+            return msgspec.msgpack.encode([machine.finish_query(each, limit_s) for each in requests])
+
+        def deliver(answers: Sequence[bytes | Exception]) -> None:
+            seconds = self.delivering.seconds / len(requests) if self.delivering else 0.0
+            ended = [machine.query_ended(*pair, seconds) for pair in zip(requests, answers, strict=True)]
+            tell(waiter.callback, ended if is_many else ended[0])
+
+        def failed(failure: Failure) -> None:
+            if isinstance(failure.value, DatabaseError):
+                deliver([failure.value] * len(requests))
+            else:
+                tell(waiter.errback, failure.value)
+
+        if self._forker is None and len(requests) == 1:
+            # The method may have caught the interruption, and have an answer of its own.
+            deliver([bytes(first)])
+        else:
+            done = self.run(work, first.statement, tuple(requests))
+            done.addCallback(msgspec.msgpack.decode).addCallbacks(deliver, failed)
+
+    def run(self, work: Work, statement: str, key: Hashable = None) -> Deferred[bytes]:
+        """
+        Do some work in a child. Fails with `DatabaseError` at a limit, or with a `Refusal`. It can be cancelled.
+
+        :param key: calls with the same key share a child, unless that has an older state. None: share none.
+        """
+        if self._forker is None:
+            return fail(_error("was interrupted, and this host can't fork for it; add an index or a LIMIT", statement))
+        index = self._server.raft.applied_index if self._server.raft else 0
+        fitting = [*(each for each in self._running if each.index == index), *self._waiting]
+        run = next((each for each in fitting if key is not None and each.key == key), None)
+        if run is None:
+            if len(self._waiting) >= MAX_WAITING:
+                why = f"is slow, and {MAX_WAITING} others already wait for one of {MAX_CHILDREN} child processes"
+                return fail(_error(f"{why}; try again later, or add an index", statement))
+            run = Run(key, work, statement)
+            run.timer = self._clock.callLater(self._limit_s, self._expire, run)
+            self._waiting.append(run)
+        waiter: Deferred[bytes] = Deferred(partial(self._cancel, run))
+        run.waiters.append(waiter)
+        self._begin_next()
+        return waiter
+
+    def end(self, refusal: Refusal) -> None:
+        """Fail all slow queries, because this server's state must not answer them."""
+        runs, self._waiting = [*self._running, *self._waiting], []
+        for run in runs:
+            self._end(run, refusal)
+
+    def _begin_next(self) -> None:
+        while self._waiting and len(self._running) < MAX_CHILDREN:
+            run, raft = self._waiting.pop(0), self._server.raft
+            if (refusal := self._why_not_serving()) is not None or raft is None or not raft.is_restored:
+                self._end(run, refusal or Stopped("this server restores its state from a snapshot"))
+                continue
+            assert self._forker is not None
+            self._running.append(run)
+            run.index, run.began = raft.applied_index, self._clock.seconds()
+            run.child = self._forker.run(Bounded(partial(self._in_context, run.work, self._limit_s), MAX_BYTES))
+            run.child.addBoth(self._child_ended, run)
+
+    def _child_ended(self, result: bytes | Failure | None, run: Run) -> None:
+        if run.child is None:
+            return
+        run.child = None
+        self._end(run, _problem_of(result.value, run.statement) if isinstance(result, Failure) else result or b"")
+
+    def _expire(self, run: Run) -> None:
+        limit, waited_s = f"{self._limit_s:g} s (query_timeout)", self._limit_s - (self._clock.seconds() - run.began)
+        busy = f"while other slow queries had all {MAX_CHILDREN} child processes"
+        if run.child is None:
+            why = f"is slow, and has waited for {limit} {busy}; try again later, or add an index"
+        else:
+            waiting = f", of which it waited for {waited_s:.0f} s {busy}" if waited_s >= 1 else ""
+            why = f"was interrupted after {limit}{waiting}; raise that key, or add an index or a LIMIT"
+        self._end(run, _error(why, run.statement))
+
+    def _cancel(self, run: Run, waiter: Deferred[bytes]) -> None:
+        run.waiters.remove(waiter)
+        if not run.waiters:
+            self._end(run, b"")
+
+    def _end(self, run: Run, result: bytes | Exception) -> None:
+        for runs in (self._running, self._waiting):
+            if run in runs:
+                runs.remove(run)
+        if run.timer is not None and run.timer.active():
+            run.timer.cancel()
+        child, run.child = run.child, None
+        if child is not None:
+            child.cancel()
+        run.seconds = self._clock.seconds() - run.began if run.index else 0.0
+        outer, self.delivering = self.delivering, run if run.index else None
+        while run.waiters:
+            waiter = run.waiters.pop(0)
+            waiter.errback(result) if isinstance(result, Exception) else waiter.callback(result)
+        self.delivering = outer
+        if self._waiting:
+            # Not now: the caller may be in the middle of a change, and the waiters' answers go out first.
+            self._clock.callLater(0, self._begin_next)
+
+
+def _error(why: str, statement: str) -> DatabaseError:
+    return DatabaseError(f"the query {why} for `{statement}`")
+
+
+def _problem_of(error: BaseException | None, statement: str) -> Exception:
+    """Return what the caller is told of a child that has failed."""
+    raised = error.raised if isinstance(error, ChildFailed) else ""
+    if raised == DatabaseFailed.__name__:
+        # This server stops, and the client asks another one.
+        return Stopped(str(error))
+    if raised == MemoryError.__name__:
+        why = f"needs more than {MAX_BYTES >> 20} MiB of memory, or than this host has left"
+        return _error(f"{why}; sort and return fewer rows, or add an index", statement)
+    return DatabaseError(f"the child process of a slow query has failed ({error}), for `{statement}`")
