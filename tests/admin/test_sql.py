@@ -2,8 +2,10 @@
 
 import io
 import json
+from types import SimpleNamespace
 
 import pytest
+from twisted.internet.defer import succeed
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
@@ -12,6 +14,7 @@ from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
+from txraft.parts.database import store
 from txraft.parts.database.operators import repair_entry
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -113,7 +116,19 @@ def test_a_repair_whose_answer_is_lost_is_not_repeated(site):
     assert (status, "may have run" in err, site.amounts()) == (1, True, [[21]] * 3)
 
 
+def test_a_slow_statement_runs_again_until_its_time_is_up(site, monkeypatch):
+    monkeypatch.setattr(store, "QUERY_S", -1)
+    slow = site.node.slow_queries
+    slow._forker = SimpleNamespace(run=lambda job: succeed(job(None)))
+    counting = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT {} FROM n"
+    assert site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["rows_json"] == "[[5000]]"
+    assert "Integer overflow" in site.raftctl("sql", counting.format("sum(i << 42)"))[2]
+    slow._limit_s = 0
+    assert "query_timeout" in site.raftctl("sql", counting.format("max(i)"))[2]
+
+
 def test_mistakes_are_named_and_reach_no_log(site):
+    site.node.slow_queries._forker = None
     before = site.leader.raft.log.last_index
     endless = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)"
     for words, message in [

@@ -75,7 +75,8 @@ class Node:
         self.logins: Logins | None = None
         self.sessions = SessionTable()
         self.running = True
-        self.watches = SimpleNamespace(wait=lambda request, is_news: self._ask(is_news))
+        self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
+        self.watches.index_of_known = self.watches.note_answer = lambda request, answer: None
 
     def _ask(self, request: object) -> Deferred[Any]:
         self.asked.append((request, Deferred()))
@@ -98,6 +99,9 @@ class Node:
 
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask_together(requests)
+
+    def read_each(self, requests: Sequence[bytes], deliver: Any) -> None:
+        self._ask_together(requests).addCallback(lambda answers: deliver(slice(None), answers))
 
     def propose_in_sessions(self, entries: Sequence[SessionCommand]) -> Deferred[Any]:
         return self._ask_together(entries)

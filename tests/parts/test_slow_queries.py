@@ -12,6 +12,7 @@ from txraft.client import stale
 from txraft.errors import ChildFailed, DatabaseError, Quarantined, Stopped
 from txraft.frontend import Host
 from txraft.node.requests import slow_queries
+from txraft.node.requests.pending import Reads
 from txraft.node.requests.watches import MIN_SLOW_REST_S
 from txraft.parts import Database
 from txraft.parts.database import store
@@ -310,6 +311,16 @@ def test_read_many_sees_one_state_although_it_takes_many_turns(world):
     assert world.cluster.run_until(lambda: raft.commit_index > raft.applied_index or written.called)
     assert world.cluster.run_until(lambda: outcomes and written.called)
     assert {decode_outcome(Reports.quick, each) for each in outcomes} == {1}
+
+
+def test_a_begun_read_starts_again_on_another_state():
+    """A snapshot replaces the state without asking."""
+    reads, answers = Reads(), []
+    reads.add([b"a", b"b"], True, Deferred().addCallback(answers.extend))
+    reads.confirm(reads.take_new(), 1)
+    for index in (1, 9, 9):
+        reads.answer(index, lambda request, index=index: index, lambda: True)
+    assert (answers, reads.count) == ([9, 9], 0)
 
 
 def test_a_program_that_asks_its_own_server_in_one_turn_leaves_the_rest_to_the_port(world, monkeypatch):

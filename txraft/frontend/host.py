@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from twisted.application.service import MultiService
@@ -59,7 +59,6 @@ class Host(MultiService):
         self.propose_many = node.propose_many
         self.read = node.read
         self.read_many = node.read_many
-        self.read_each = node.read_each
         self.open_session = node.open_session
         self.propose_in_session = node.propose_in_session
         self.propose_in_sessions = node.propose_in_sessions
@@ -174,6 +173,14 @@ class Host(MultiService):
     def has_key(self, user: str, key: bytes) -> bool:
         """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""
         return self._node.keyed.has_key(user, key)
+
+    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
+        """
+        Do what `read` does for each request, in much less time. Unlike in `read_many`, none waits for a slow one.
+
+        :param deliver: gets the range of some requests, and their answers. An error takes the place of an answer.
+        """
+        self._node.read_each(requests, deliver)
 
     def submit_stale_read(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         """Give `waiter` the answer from this server's own state, or the refusal. See `txraft.node.requests.stale`."""

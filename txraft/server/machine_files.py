@@ -104,10 +104,10 @@ class IndexCheck(Periodic):
         if find is None or self._forker is None:
             return [] if find is None else find(lambda: time.monotonic() > deadline)
 
-        def job(alive: Callable[[], None]) -> bytes:
+        def job(alive: Callable[[], Any]) -> bytes:
             return msgspec.msgpack.encode(find(lambda: bool(alive())))
 
-        return self._forker.run(job).addCallback(msgspec.msgpack.decode)
+        return self._forker.run(job).addCallback(lambda data: msgspec.msgpack.decode(data or b""))
 
     def _note(self, found: list[str] | Failure, began: float) -> None:
         self._child, now = None, self._clock.seconds()

@@ -541,8 +541,7 @@ class Reads:
     @property
     def holds_state(self) -> bool:
         """Whether no entry may be applied now, because the rest of a read needs the state of its first answers."""
-        reads = self.confirmed[0][1].reads if self.confirmed else ()
-        return bool(reads) and reads[0].begun is not None
+        return bool(self.confirmed and (reads := self.confirmed[0][1].reads) and reads[0].begun is not None)
 
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
         """Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query."""

@@ -17,8 +17,9 @@ import select
 import signal
 import warnings
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IDelayedCall, IReadDescriptor
@@ -48,7 +49,8 @@ def has_children() -> bool:
     return bool(_running)
 
 
-class Bounded(NamedTuple):
+@dataclass(frozen=True)
+class Bounded:
     """
     A job with a user's code, which shows no signs of life and may need any memory. The caller limits its time.
 
