@@ -1,5 +1,6 @@
 """What a server does for a `Database`: forked children, trouble, and the bound on its log."""
 
+import contextlib
 import mmap
 import os
 import tempfile
@@ -156,7 +157,7 @@ class SlowChildren(TestCase):
             attempts[0] < 3 and lock.acquire()
 
         self.patch(forking, "_START_S", 10)
-        self.patch(self.replica.txraft_files, "lock_test", lambda: take_locks)
+        self.patch(self.replica.txraft_files, "forking", lambda: contextlib.nullcontext(take_locks))
         assert (yield self.forker.run(lambda alive: b"done")) == b"done"
         assert attempts[0] >= 3
 
@@ -177,7 +178,8 @@ class SlowChildren(TestCase):
             self.addCleanup(is_over.set)
         for _ in range(15):
             assert (yield self.forker.run(lambda alive: self.replica.digest(lambda count: None)["db plain"]))
-        assert self.replica.txraft_files.lock_test() is engine.take_all_locks
+        with self.replica.txraft_files.forking() as take_locks:
+            assert take_locks is engine.take_all_locks
 
 
 def test_health_names_a_stale_index_until_a_migration_has_rebuilt_it():

@@ -129,7 +129,9 @@ class HoldingForker:
             held = [self._files.hold()]
         except DatabaseFailed as error:
             return fail(ChildFailed(str(error), DatabaseFailed.__name__))
-        return self._forker.run(job, self._files.lock_test()).addBoth(self._ended, held.clear)
+        with self._files.forking() as take_locks:
+            done = self._forker.run(job, take_locks)
+        return done.addBoth(self._ended, held.clear)
 
     def _ended(self, result: Any, release: Callable[[], None]) -> Any:
         release()

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
 from txraft.parts.database import dates, values
-from txraft.parts.database.engine import apsw, connect
+from txraft.parts.database.engine import apsw, connect, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
 from txraft.parts.database.tokens import lower, shown, words
 
@@ -128,7 +128,7 @@ class Connection:
             raw.execute(f"PRAGMA {setting}").fetchall()
         raw.authorizer = self._weakly(Connection._authorize)
         raw.convert_binding = _bound
-        raw.set_progress_handler(self._weakly(lambda connection: connection.is_late()), STEPS)
+        raw.set_progress_handler(self._weakly(Connection._on_progress), STEPS)
 
     def close(self) -> None:
         """Close the connection. An open transaction is lost, so the pages are useless then."""
@@ -152,6 +152,10 @@ class Connection:
     def sort_in_memory(self, is_in_memory: bool) -> None:
         """Let large sorts use no disk, so that they can't take the space of the log."""
         self._files.is_in_memory = is_in_memory
+
+    def _on_progress(self) -> bool:
+        wait_for_fork()
+        return self.is_late()
 
     def _on_reading(self) -> None:
         # `count(*)` reads a whole table in one step.

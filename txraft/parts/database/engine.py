@@ -16,7 +16,7 @@ import shutil
 import tempfile
 import threading
 import weakref
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from importlib.machinery import ExtensionFileLoader
 from typing import TYPE_CHECKING, Any
 
@@ -58,7 +58,7 @@ else:
 
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 """Those that have opened a connection."""
-_opening = threading.RLock()
+_forking, _opening = threading.RLock(), threading.RLock()
 
 
 def connect(name: str, **options: Any) -> apsw.Connection:
@@ -75,11 +75,36 @@ def connect(name: str, **options: Any) -> apsw.Connection:
             apsw.connection_hooks = hooks
 
 
-def may_be_busy(own: Collection[apsw.Connection | None]) -> bool:
-    """Return whether another thread may be in SQLite, as for `load_backup`. This thread uses the connections `own`."""
+@contextlib.contextmanager
+def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], None] | None]:
+    """
+    Fork in the body. This yields what the child must test first, or None; see `Forker.run`.
+
+    Another thread may use this instance, as for `load_backup`. It stops at its next `wait_for_fork`, where it holds no
+    global mutex. The first child may come too early for that, and then the next one gets through.
+
+    :param own: the connections that this thread uses.
+    """
     this = threading.current_thread()
     has_others = any(each in _threads for each in threading.enumerate() if each is not this)
-    return has_others or any(each not in own for each in apsw.connections())
+    with _forking:
+        yield take_all_locks if has_others or any(each not in own for each in apsw.connections()) else None
+
+
+def wait_for_fork() -> None:
+    """Call this now and then while a statement runs."""
+    with _forking:
+        pass
+
+
+def _unlock() -> None:
+    """The thread that holds a lock may be missing in a child."""
+    global _forking, _opening
+    _forking, _opening = threading.RLock(), threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_unlock)
 
 
 def take_all_locks() -> None:

@@ -21,7 +21,7 @@ from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, Invali
 from txraft.parts.database import extending, indexes, schema
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
-from txraft.parts.database.engine import apsw, may_be_busy, take_all_locks
+from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
@@ -429,8 +429,8 @@ class Store:
 
     # -- snapshots and digests. Their children use only a view, and never the server's connection
 
-    def lock_test(self) -> Callable[[], None] | None:
-        return take_all_locks if may_be_busy(self._connection.raws if self._connection else ()) else None
+    def forking(self) -> contextlib.AbstractContextManager[Callable[[], None] | None]:
+        return forking(self._connection.raws if self._connection else ())
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         with self._guarded():

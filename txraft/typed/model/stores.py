@@ -119,8 +119,8 @@ class Store(Nested, Protocol):
     def patient(self, limit_s: float) -> AbstractContextManager[None]:
         """Give the queries in the body this long, instead of their short limit. They may raise `MemoryError`."""
 
-    def lock_test(self) -> Callable[[], None] | None:
-        """Return what a child that is forked now must test first, or None; see `Forker.run`."""
+    def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
+        """Fork in the body. This yields the locks that the child must test first, or None; see `Forker.run`."""
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         """
@@ -349,9 +349,9 @@ class Files:
         if store is not None:
             store.directory, store.on_trouble = self.directory, lambda error: self.on_trouble(error)
 
-    def lock_test(self) -> Callable[[], None] | None:
+    def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
         """See `Store`. The child of a migration may make the first store."""
-        return (self.store or self._unused).lock_test()
+        return (self.store or self._unused).forking()
 
     def hold(self) -> object:
         """Call this before a fork, and keep the result until the child has ended. :raises DatabaseFailed:"""
