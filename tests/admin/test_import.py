@@ -1,6 +1,7 @@
 """`raftctl import`: what it copies, what it refuses, and that the SQLite file stays as it is."""
 
 import contextlib
+import errno
 import os
 import pathlib
 import shutil
@@ -303,3 +304,19 @@ def test_a_wrong_base_is_refused(capsys, base, message):
     save_base(Log(Before.Later), "later/1")
     assert run("--base", base) == 1
     assert message in capsys.readouterr().err
+
+
+def test_an_empty_base_is_no_way_to_leave_it_out(capsys):
+    assert run("--base", "") == 2
+    assert "--base is empty" in capsys.readouterr().err
+
+
+def test_a_full_disk_leaves_nothing_and_mentions_no_server(monkeypatch, capsys):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    assert run() == 0
+    monkeypatch.setattr(os, "pwrite", full)
+    assert (run(backup="other"), raftctl.main(["export", "club.backup", "other"])) == (1, 1)
+    assert capsys.readouterr().err.count("No space left on device. Check the disk, and its free space\n") == 2
+    assert sorted(os.listdir()) == ["club.backup", "club.sqlite"]

@@ -15,12 +15,13 @@ from typing import Any
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
 from txraft.admin.cli.screen import ProgressBar
+from txraft.admin.cli.sql import without_a_server
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.core.levels import Level
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import DatabaseError, DatabaseFailed, TxraftError
+from txraft.errors import DatabaseError, TxraftError
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
 from txraft.storage.stopped import ReadOnlyFiles
@@ -51,17 +52,17 @@ def run(options: argparse.Namespace) -> int:
     with checking_usage():
         plugin: Any = find_state_machine(options.machine)
     _require_database(plugin, options.machine)
+    if options.base == "":
+        raise WrongUsage("--base is empty; name a backup, or leave the option out")
     _require_new(path)
     if not os.access(directory, os.W_OK | os.X_OK):
         raise TxraftError(f"{path}: its directory doesn't exist, or you may not write to it; choose another one")
     # Beside the result, since the temporary directory is often small.
     with tempfile.TemporaryDirectory(prefix=".import-", dir=directory) as scratch:
-        try:
-            replica, meta = _from_base(plugin, options.base, scratch) if options.base else _new(plugin, scratch)
+        with without_a_server():
+            replica, meta = _new(plugin, scratch) if options.base is None else _from_base(plugin, options.base, scratch)
             lines = _copy_rows(options.file, replica, scratch)
             size = _save(os.path.join(scratch, "backup"), meta, _sessions_in(options.base), replica.chunks())
-        except DatabaseFailed as error:
-            raise TxraftError(f"{str(error).partition('. ')[0]}. Check the disk, and its free space") from None
         _require_new(path)
         with writing_files():
             os.rename(os.path.join(scratch, "backup"), path)
@@ -137,7 +138,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
 
 
 def _sessions_in(base: str | None) -> Iterator[bytes]:
-    if base:
+    if base is not None:
         with contextlib.closing(SnapshotFileReader(ReadOnlyFiles(), base)) as reader:
             # They come before the machine's first chunk.
             reader.next_chunk()

@@ -33,7 +33,7 @@ async def _purge_one(client: AdminClient, member: Answer, index: int) -> Answer:
     try:
         answer = await client.purge(member["admin_address"], index)
     except TxraftError as error:
-        is_old = isinstance(error, ErrorResponse) and error.code == "bad_request"
+        is_old = isinstance(error, ErrorResponse) and error.code == "bad_request" and "purge" in str(error)
         problem = "it runs a release before 0.5; upgrade it" if is_old else problem_in(error).message
         return result | {"problem": problem}
     return result | {name: answer[name] for name in ("last_index", "bytes", "set_aside")}

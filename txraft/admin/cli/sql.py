@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from txraft.admin.cli import connection, tables
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
-from txraft.errors import TxraftError
+from txraft.errors import DatabaseFailed, TxraftError
 
 MAX_CELL = 200
 """A table shows so many characters of a value. `--json` shows all."""
@@ -106,6 +107,16 @@ def export(options: argparse.Namespace) -> int:
         raise TxraftError(
             f"{options.file}: its directory doesn't exist, or you may not write to it; choose another one"
         )
-    size = exporting.export(options.backup, options.file)
+    with without_a_server():
+        size = exporting.export(options.backup, options.file)
     print(tables.printable(f"{options.file} has the database of {options.backup}: {tables.size(size)}."))
     return 0
+
+
+@contextlib.contextmanager
+def without_a_server() -> Iterator[None]:
+    """Replace the advice in the error of a database's working copy, which is meant for a server."""
+    try:
+        yield
+    except DatabaseFailed as error:
+        raise TxraftError(f"{str(error).partition('. ')[0]}. Check the disk, and its free space") from None
