@@ -223,11 +223,15 @@ def test_other_values_still_fit_their_fields():
     assert [one(*each) for each in given] == ["null", Word.NULL, 12, None, b"abcd"]
 
 
-def test_a_query_learns_nothing_of_the_last_insert():
+def test_neither_a_query_nor_a_command_learns_of_an_earlier_insert(tmp_path):
     log = Log(machine("CREATE TABLE t (v)"))
+    # On a disk, commands share a transaction.
+    log.replica.txraft_files.keep_in(str(tmp_path))
+    log.replica.restore(log.replica.snapshot())
     for insert in (lambda sql: log.call(Base.write, sql), lambda sql: operators.repair_entry(log.replica, sql)):
         insert("INSERT INTO t (rowid) SELECT 77 + count(*) FROM t")
         assert log.ask(Base.read, "SELECT last_insert_rowid()") == [[0]]
+        assert log.call(Base.write, "SELECT last_insert_rowid()") == [[0]]
 
 
 # -- counters
