@@ -201,6 +201,10 @@ def test_health_names_a_stale_index_until_a_migration_has_rebuilt_it():
     [(code, sentence)] = after_restart()
     assert (code, "plain" in sentence, "run REINDEX in a @migration" in sentence) == ("stale_index", False, True)
     assert "table parcels (row 2 missing from index sqlite_autoindex_parcels_1), partial (" in sentence
+    copy = TypedStateMachine(Weights)
+    copy.restore(log.replica.snapshot())
+    with pytest.raises(DatabaseFailed, match="If SQLite was updated, an index with WHERE may be stale"):
+        copy.apply(9, [encode_call(Weights.write, ("DELETE FROM partial WHERE rowid = 1",), {})], 1000)
     assert log.migrate() == ""
     clock.advance(LOOK_S)
     assert check.reasons() == []

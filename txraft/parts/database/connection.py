@@ -46,6 +46,10 @@ _NO_CLOCK = (
     "the clock or the time zone of one server; write CURRENT_TIMESTAMP for 'now', "
     "which is self.now in UTC, and leave out 'localtime' and 'utc'"
 )
+_STALE = (
+    "If SQLite was updated, an index with WHERE may be stale: see docs/database.md#update-sqlite. "
+    "Otherwise check the memory of this host"
+)
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _EPOCH_JULIAN_MS = 210_866_760_000_000
 _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
@@ -316,7 +320,11 @@ class Connection:
     def _failure(self, error: Exception) -> DatabaseFailed:
         if isinstance(error, DatabaseFailed):
             return error
-        return self._files.main.trouble or failure(self.pages.file.directory, f"{type(error).__name__}: {error}")
+        # Pages have checksums, so the disk isn't to blame. But the C library may be, and that is this host's alone.
+        advice = _STALE if isinstance(error, apsw.CorruptError) else ""
+        return self._files.main.trouble or failure(
+            self.pages.file.directory, f"{type(error).__name__}: {error}", advice
+        )
 
     # -- functions
 
