@@ -24,6 +24,7 @@ RULES = {
     "unfinished": "",
     "fingerprint": "libraries",
     "libraries": "",
+    "machine_extras": "core.levels fingerprint",
     "core": "",
     "compat": "core seams",
     "reference": "config.reference",
@@ -36,7 +37,7 @@ RULES = {
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.tcp": "net.addresses",
-    "node": "__version__ compat core errors fingerprint interfaces seams sessions unfinished util",
+    "node": "__version__ compat core errors fingerprint interfaces machine_extras seams sessions unfinished util",
     "node.snapshots.forking": "errors",
     "monitoring": "__version__ core interfaces seams node util",
     "config_values": "errors net.addresses",
@@ -44,7 +45,7 @@ RULES = {
     "sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
-    "typed": "compat.moved core.levels errors fingerprint interfaces unfinished",
+    "typed": "compat.moved core.levels errors fingerprint interfaces machine_extras unfinished",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls",
@@ -57,7 +58,7 @@ RULES = {
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
     "typed.model.hooks typed.model.parts typed.values.encoding",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
-    "kv.store": "errors interfaces sessions.users",
+    "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config config_values core errors frontend interfaces kv.options monitoring net node "
@@ -73,8 +74,8 @@ RULES = {
     "admin.operations.watching": "frontend",
     "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors fingerprint libraries typed",
     "admin.cli.client_port": "admin client errors net.addresses typed",
-    "server": "__version__ admin client compat config config_values errors frontend interfaces seams monitoring net "
-    "node storage typed util",
+    "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "
+    "monitoring net node seams storage typed util",
     "server.check_config": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions "
     "storage typed",
     "server.kept_source": "config.keys config.plugins core.log errors fingerprint interfaces libraries node seams "
@@ -83,7 +84,8 @@ RULES = {
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors fingerprint frontend interfaces monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed unfinished",
-    "testing": "compat config.plugins core errors formats interfaces seams net node sessions storage typed",
+    "testing": "compat config.plugins core errors formats interfaces machine_extras net node seams sessions storage "
+    "typed",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

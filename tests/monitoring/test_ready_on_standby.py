@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped
 from txraft.monitoring.health import Health
 from txraft.testing.world import server as simulated
 
 
-def test_a_server_on_standby_stays_ready_under_load_until_its_state_differs(monkeypatch):
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_a_standby_that_differs_is_ready_only_if_it_has_a_copy_of_the_active_code(monkeypatch, has_copies):
     show_code(monkeypatch)
     monkeypatch.setattr(simulated, "DEATHS", 0)
-    world = World()
+    world = World(has_copies=has_copies)
     world.sell(20)
     world.stop("s3")
     world.start("s3", capped)
@@ -27,4 +30,5 @@ def test_a_server_on_standby_stays_ready_under_load_until_its_state_differs(monk
 
     assert health.ready()
     assert readiness(50, 1)[-20:] == [""] * 20
-    assert "gives another state" in readiness(75, 5000)[-1]
+    answers = readiness(30, 5000)
+    assert {*answers} == {""} if has_copies else "gives another state" in answers[-1]

@@ -1,7 +1,7 @@
 """Changed code meets a simulated cluster."""
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
@@ -23,7 +23,7 @@ def visible_code(request, monkeypatch):
 
 
 def with_a_past(**settings):
-    world = World(**settings)
+    world = World(**{"has_copies": False} | settings)
     assert [world.sell(20), world.sell(5000)] == [20, 5020]
     return world
 
@@ -100,7 +100,7 @@ def test_a_single_server_refuses_changed_code_after_a_crash_and_keeps_its_data()
 
 
 def test_a_single_server_confirms_harmless_code_by_its_own_digest():
-    world = World(size=1)
+    world = World(size=1, has_copies=False)
     world.sell(20)
     world.run(3)
     world.kill("s1")
@@ -108,8 +108,44 @@ def test_a_single_server_confirms_harmless_code_by_its_own_digest():
     world.check(capped)
 
 
+def test_a_clean_stop_without_its_snapshot_has_served_its_last_entry():
+    world = World(size=1, has_copies=False)
+    client = world.client()
+    for amount in (20, 5000):
+        world.node("s1").take_snapshot()
+        world.run(0.1)
+        number = world.begin_sale(client, amount)
+        world.wait(lambda: number in world.told)  # noqa: B023
+    world.node("s1").snapshots.take = lambda: fail(SnapshotRefused("the disk is full"))
+    world.stop("s1")
+    world.start("s1", capped)
+    world.wait(lambda: world.node("s1").failure, 5)
+
+
+def test_entries_in_the_snapshot_of_a_stop_count_as_served():
+    world = with_a_past(size=1)
+    node = world.node("s1")
+    served_index = node.raft.applied_index
+    node._stopping.note_served()
+    # As if these entries were committed during the stop.
+    world.sell(5000)
+    world.stop("s1")
+    world.start("s1", capped)
+    assert world.node("s1").deployments.served_index == world.node("s1").snapshots.newest_index > served_index
+
+
+def test_a_quarantined_server_stops_without_a_snapshot():
+    world = with_a_past()
+    world.cluster.record.skews = {"s3": b"other"}
+    world.sell(1)
+    world.wait(lambda: world.node("s3").replicas.is_quarantined)
+    world.stop("s3")
+    world.start("s3")
+    assert world.node("s3").snapshots.newest_index == 0
+
+
 def test_a_crash_forgets_the_clean_stop_before_it():
-    world = World(size=1)
+    world = World(size=1, has_copies=False)
     world.sell(20)
     world.stop("s1")
     world.start("s1")
@@ -192,7 +228,7 @@ def test_a_minority_with_the_active_code_leads_and_is_right():
     assert world.sell(5000, "s2") == 15_020
     assert world.cluster.elect() is world.node("s3")
     comparison = world.node("s3").status().comparison
-    assert (comparison.result, comparison.differing, comparison.quarantined) == ("differs", ("s1", "s2"), ())
+    assert (comparison.result, comparison.with_changed_code, comparison.differing) == ("not checked", ("s1", "s2"), ())
     refusals = []
     world.node("s3").replicas.rebuild("s1", keep=True, force=True).addErrback(refusals.append)
     assert refusals[0].check(CheckRefused)
@@ -294,7 +330,7 @@ def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monke
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(Witness, "code", None)
         earlier_release.setattr(World, "active", lambda world, name: True)
-        world = World(size=1)
+        world = World(size=1, has_copies=False)
         for _ in range(50):
             world.sell(5000)
         world.kill("s1")
@@ -358,16 +394,6 @@ def test_no_code_is_active_while_each_host_has_its_own():
     )
 
 
-def follow_the_advice(world, codes):
-    """Start each code on all servers in turn, until one of them serves."""
-    for code in codes * 2:
-        world.kill(*world.up())
-        restart(world, world.ids, code)
-        if world.cluster.run_until(lambda: any(map(world.serves, world.ids)) and world.all_serve(code), 15):  # noqa: B023
-            return
-    pytest.fail("no code can serve")
-
-
 @pytest.mark.parametrize("seed", seeds(3, 120))
 def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults(seed):
     world = World(seed, snapshot_log_bytes=[4000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2])
@@ -390,8 +416,10 @@ def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults
             world.cluster.network.partition(*[[name := rng.choice(world.ids)], [*{*world.ids} - {name}]])
         world.run(rng.choice([0.1, 1, 4]))
         world.cluster.network.heal()
-    follow_the_advice(world, [last, first])
-    world.stop(*world.ids)
-    restart(world, world.ids, last)
+    # The operator only finishes the deployment.
+    old = [name for name in world.ids if world.codes[name] is not last or name not in world.up()]
+    world.kill(*[name for name in old if name in world.up()])
+    restart(world, old, last)
+    world.goes_on()
     amounts.clear()
     world.check(last)

@@ -5,6 +5,8 @@ import pytest
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import derived, listing, unguarded
+from txraft.fingerprint import code_of
+from txraft.node.peer_versions import Upgrades
 from txraft.testing.world import server as simulated
 
 
@@ -12,6 +14,14 @@ from txraft.testing.world import server as simulated
 def visible_code(monkeypatch):
     show_code(monkeypatch)
     monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+@pytest.fixture
+def member_of_0_4(monkeypatch):
+    """One member runs release 0.4, so the code becomes active before its version. The result upgrades that member."""
+    behind, is_old = Upgrades.behind, [True]
+    monkeypatch.setattr(Upgrades, "behind", lambda own, level: ["s3"] if is_old and level > 4 else behind(own, level))
+    return is_old.clear
 
 
 def replica(world, name):
@@ -33,7 +43,7 @@ def snapshots_received(world):
 
 
 def up_to_the_last_stop(code, amount):
-    """Return a cluster in which the new code is active on two servers. The version waits for the third."""
+    """Return a cluster in which the new code is active on two servers. The third is down."""
     world = World(code=listing)
     for name in ("s1", "s2"):
         world.deploy(name, code)
@@ -49,7 +59,63 @@ def test_a_call_that_the_old_code_has_answered_leaves_new_fields_at_their_defaul
     assert [sale.amount for sale in common_state(world, unguarded).sales] == [0, 0, 0]
 
 
-def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_attributes_empty():
+def test_a_write_to_an_addition_is_kept_while_the_last_server_restarts():
+    world = up_to_the_last_stop(unguarded, 20)
+    world.sell(30)
+    world.deploy("s1", unguarded)
+    world.sell(40)
+    world.start("s3", unguarded)
+    till = common_state(world, unguarded)
+    assert ([(sale.amount, sale.place) for sale in till.sales[2:4]], till.large) == ([(30, 1), (40, 2)], 2)
+
+
+def test_a_server_that_has_missed_the_file_stops_and_its_code_never_takes_over():
+    world = up_to_the_last_stop(unguarded, 1)
+    world.sell(42)
+    world.start("s3", listing)
+    world.wait(lambda: world.node("s3").failure)
+    assert "Install version 2" in str(world.node("s3").failure)
+    world.kill("s3")
+    world.stop("s1", "s2")
+    for name in world.ids:
+        world.start(name, unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 42
+
+
+def test_nobody_serves_between_the_code_and_its_version(monkeypatch):
+    """A leader has failed between the two entries, and the next one makes up for it."""
+    world, append = World(code=listing), Upgrades.append_versions
+    for name in ("s1", "s2"):
+        world.deploy(name, unguarded)
+    monkeypatch.setattr(Upgrades, "append_versions", lambda *_: None)
+    world.stop("s3")
+    number = world.begin_sale(world.client(), 30)
+    world.run(3)
+    assert world.active("s1") == code_of(unguarded.Till).fingerprint
+    assert number not in world.told and not any(map(world.serves, world.up()))
+    monkeypatch.setattr(Upgrades, "append_versions", append)
+    world.wait(lambda: number in world.told)
+    assert replica(world, "s1").machine.large == 1
+
+
+def test_a_version_that_waits_for_a_member_of_0_4_becomes_active_with_the_new_rules(member_of_0_4):
+    world = up_to_the_last_stop(unguarded, 1)
+    world.start("s3", listing)
+    world.wait(lambda: world.is_ready("s3"))
+    assert replica(world, "s1").version_in_force == 1
+    member_of_0_4()
+    world.wait(lambda: replica(world, "s1").version_in_force == 2)
+
+
+def test_the_writes_of_a_standby_to_its_additions_are_no_problem():
+    world = World(code=listing)
+    world.deploy("s1", unguarded)
+    world.sell(20)
+    world.run(3)
+    assert [*world.reasons("s1")] == ["changed_code"]
+
+
+def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_attributes_empty(member_of_0_4):
     world = up_to_the_last_stop(unguarded, 20)
     world.sell(30)
     world.deploy("s1", unguarded)
@@ -63,7 +129,7 @@ def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_at
     assert common_state(world, unguarded).large == 2
 
 
-def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_code_has_filled():
+def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_code_has_filled(member_of_0_4):
     world = up_to_the_last_stop(unguarded, 1)
     world.sell(30)
     world.start("s3", listing)
@@ -75,7 +141,7 @@ def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_c
     assert common_state(world, unguarded).sales[2].amount == 30
 
 
-def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_dropped_its_fields():
+def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_dropped_its_fields(member_of_0_4):
     world = up_to_the_last_stop(unguarded, 1)
     world.sell(30)
     world.start("s3", listing)
@@ -90,7 +156,7 @@ def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_drop
     assert common_state(world, unguarded).sales[2].amount == 30
 
 
-def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas():
+def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas(member_of_0_4):
     world = up_to_the_last_stop(unguarded, 1)
     world.sell(30)
     world.start("s3", listing)
@@ -109,7 +175,7 @@ def test_new_fields_with_their_defaults_need_no_snapshot_and_no_warning():
     assert not world.reasons("s1")
 
 
-def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers():
+def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(member_of_0_4):
     world = World(code=listing)
     world.deploy("s1", unguarded)
     world.sell(20)
@@ -124,7 +190,7 @@ def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(
 
 
 def test_a_log_without_an_active_code_replays_as_in_release_0_3(monkeypatch):
-    monkeypatch.setattr("txraft.node.deployments.rules.Deployments._may_begin", lambda *_: False)
+    monkeypatch.setattr("txraft.node.deployments.rules._may_protect", lambda *_: False)
     monkeypatch.setattr(World, "active", lambda *_: True)
     world = World(size=1, code=listing)
     world.sell(20)

@@ -1,6 +1,11 @@
-"""Real servers get changed code. Each row of the table in docs/deploy.md is here."""
+"""Real servers get changed code. tests/node/test_kept_code.py has more cases in the simulator."""
 
 from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
 
 import pytest
 
@@ -45,18 +50,16 @@ def assert_limit_holds(servers):
         wait_until(is_refused, "the new code is active")
 
 
-def test_a_single_server_keeps_its_past_after_a_clean_stop_and_after_a_crash(tmp_path, stack):
+def restart(server, source, *arguments):
+    stop(server)
+    server.start(source, *arguments)
+    server.wait_until_ready()
+
+
+def test_a_single_server_takes_an_edit_after_a_crash_with_each_acknowledged_write(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
     server.kill()
-    server.start(VERSION_2)
-    assert server.process.wait(DEADLINE_S) == 1
-    assert ADVICE in server.output and "(in bank)" in server.output and "--skip-failing" not in server.output
-
-    server.start(OLD)
-    assert balance(server) == 5020
-    stop(server)
-    assert "--skip-failing" not in server.output
     server.start(VERSION_2)
     assert balance(server) == 5020
     assert_limit_holds([server])
@@ -68,13 +71,15 @@ def test_a_single_server_keeps_its_past_after_a_clean_stop_and_after_a_crash(tmp
 
 
 @pytest.mark.long
-def test_the_override_accepts_one_code_only(tmp_path, stack):
+def test_without_a_copy_a_single_server_refuses_and_the_override_accepts_one_code_only(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
     server.kill()
+    server.lose_kept_source()
     server.start(LIMITED)
     override = server.wait_for(ADVICE)
-    server.process.wait(DEADLINE_S)
+    assert server.process.wait(DEADLINE_S) == 1
+    assert "(in bank)" in server.output and "has no copy" in server.output and "--skip-failing" not in server.output
     server.start(VERSION_2, "--set", override)
     assert server.process.wait(DEADLINE_S) == 1
     server.start(LIMITED, "--set", override)
@@ -96,16 +101,51 @@ def test_a_clean_stop_of_all_servers_under_load_needs_no_replay(tmp_path, stack)
 
 
 @pytest.mark.long
-def test_after_a_crash_of_all_servers_the_old_code_on_one_of_them_is_enough(tmp_path, stack):
+@pytest.mark.parametrize("killed", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_the_cluster_serves_again_when_the_last_old_server_is_killed_and_returns_with_the_new_file(
+    tmp_path, stack, killed
+):
+    servers = deploy(tmp_path, stack)
+    for server in servers[killed:]:
+        restart(server, LIMITED)
+    deposit_5020(*servers)
+    for server in servers[:killed]:
+        server.kill()
+    if killed == 1:
+        assert balance(*servers) == 5020
+    for server in servers[:killed]:
+        server.start(LIMITED)
+    wait_until_all_have(servers, 5020)
+    assert_limit_holds(servers)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_a_learner_with_the_old_code_keeps_no_voter_from_taking_over(tmp_path, stack):
+    *voters, learner = deploy(tmp_path, stack, 4)
+    assert voters[0].raftctl("add", "--learner", learner.server_id).returncode == 0
+    for server in voters[1:]:
+        restart(server, LIMITED)
+    deposit_5020(*voters)
+    voters[0].kill()
+    voters[0].start(LIMITED)
+    assert balance(learner, *voters) == 5020
+    assert_limit_holds(voters)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_without_copies_the_old_code_on_one_server_is_enough_after_a_crash_of_all(tmp_path, stack):
     first, *_ = servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
     for server in servers:
         server.kill()
+        server.lose_kept_source()
     for server in servers:
         server.start(LIMITED)
     for server in servers:
         server.wait_for(ADVICE)
-    assert ADVICE in first.raftctl("health").stdout
+    assert first.health().startswith("Unavailable") and ADVICE in first.health()
     assert {server.get("/readyz")[0] for server in servers} == {503}
     with client_of(*servers, timeout=3) as bank, pytest.raises(TxraftError, match="the code has changed"):
         bank.balance("ann")
@@ -119,8 +159,9 @@ def test_after_a_crash_of_all_servers_the_old_code_on_one_of_them_is_enough(tmp_
 
 
 @pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("source", [LIMITED, GUARDED], ids=["no call meets the change", "a guard covers it"])
-def test_a_rolling_upgrade_under_load_completes(tmp_path, stack, source):
+def test_a_rolling_upgrade_under_load_needs_no_transfer_if_the_states_stay_equal(tmp_path, stack, source):
     servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
     load = Load(stack, servers)
@@ -142,26 +183,134 @@ def test_a_rolling_upgrade_under_load_completes(tmp_path, stack, source):
     assert not any("rebuilt" in server.output for server in servers)
 
 
-@pytest.mark.long
-def test_a_minority_with_the_active_code_is_right_when_a_call_meets_the_change(tmp_path, stack):
-    old, back, ahead = servers = deploy(tmp_path, stack)
-    for server in (back, ahead):
-        stop(server)
-        server.start(VERSION_2)
-        server.wait_until_ready()
-    deposit_5020(ahead)
-    for server in (back, ahead):
-        server.wait_for("gives another state than the active code, in balances")
-    assert [server.get("/readyz")[0] for server in servers] == [200, 503, 503]
-    assert [balance(server) for server in servers] == [5020] * 3
-    health = old.raftctl("health").stdout
-    assert all(way in health for way in ("start the old code", "`self.version`", "migration", "raftctl rebuild"))
-    assert old.raftctl("check").returncode == 3
+WITH_FEES = OLD.replace(
+    "        return self.balances[account]\n",
+    '        self.balances["fees"] = self.balances.get("fees", 0) + 1\n        return self.balances[account]\n',
+)
+"""Each deposit gives another state."""
 
-    stop(back)
-    back.start(OLD)
-    assert old.raftctl("rebuild", ahead.server_id).returncode in (0, 3)
+
+@pytest.mark.long
+def test_a_change_of_a_busy_command_and_its_rollback_need_no_guard(tmp_path, stack):
+    servers = deploy(tmp_path, stack)
+    deposit_5020(*servers)
+    load = Load(stack, servers)
+    for source in (WITH_FEES, OLD):
+        for server in servers:
+            stop(server)
+            load.goes_on()
+            server.start(source)
+            if server is servers[0]:
+                server.wait_for("It computes another state, in balances")
+                wait_until(lambda: "computes another state" in servers[1].raftctl("members").stdout, "members say so")
+            server.wait_until_ready()
+            wait_until(lambda: server.health().startswith("Healthy"), "healthy")  # noqa: B023
+    fees = balance(*servers, account="fees")
+    load.end()
     wait_until_all_have(servers, 5020)
+    assert balance(*servers, account="fees") == fees > 0
+
+
+LISTING = OLD.replace("(Machine):\n", "(Machine):\n    version = 2\n    large: list[int]\n").replace(
+    "        return self.balances[account]\n",
+    "        self.large += [amount] * (amount > 1000)\n        return self.balances[account]\n",
+)
+
+
+@pytest.mark.long
+def test_a_write_to_an_addition_is_kept_and_the_host_that_missed_the_file_never_takes_over(tmp_path, stack):
+    *others, last = servers = deploy(tmp_path, stack)
+    for server in others:
+        restart(server, LISTING)
+    stop(last)
+    deposit_5020(*others)
+    last.start(OLD)
+    assert last.process.wait(DEADLINE_S) == 1 and "Install version 2" in last.output
+    stop(*others)
+    for server in servers:
+        server.start(LISTING)
+    wait_until_all_have(servers, 5020)
+    assert [json.loads(server.raftctl("show", "large").stdout) for server in servers] == [[5000]] * 3
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_an_accepted_code_loses_nothing_when_the_old_server_pauses_later(tmp_path, stack):
+    *others, last = servers = deploy(tmp_path, stack)
+    deposit_5020(*servers)
+    restart(others[0], LIMITED)
+    fingerprint = re.search(r"changed \((\w+)\)", others[0].raftctl("members").stdout)[1]
+    for server in others:
+        restart(server, LIMITED, "--set", f"accept_changed_code={fingerprint}")
+    with client_of(*servers) as bank:
+        assert bank.deposit("ann", 7000) == 12_020
+    last.process.send_signal(signal.SIGSTOP)
+    assert balance(*others) == 12_020
+    last.process.send_signal(signal.SIGCONT)
+    restart(last, LIMITED)
+    wait_until_all_have(servers, 12_020)
+
+
+WITH_LIBRARY = "import rates\n" + OLD.replace("+ amount", "+ amount * rates.FACTOR")
+
+
+def install_rates(server, factor):
+    """Put version `factor` of a library into a directory like site-packages."""
+    site = server.directory / "site-packages"
+    shutil.rmtree(site, ignore_errors=True)
+    (info := site / f"rates-{factor}.0.dist-info").mkdir(parents=True)
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: rates\nVersion: {factor}.0\n")
+    (info / "RECORD").write_text("rates.py,,\n")
+    (site / "rates.py").write_text(f"FACTOR = {factor}\n")
+    server.paths = (site,)
+
+
+@pytest.mark.long
+def test_a_library_that_is_upgraded_host_by_host_is_a_deployment(tmp_path, stack):
+    *others, last = servers = deploy(tmp_path, stack, source=WITH_LIBRARY, prepare=lambda each: install_rates(each, 1))
+    for server in others:
+        install_rates(server, 2)
+        restart(server, WITH_LIBRARY)
+    deposit_5020(*servers)
+    others[0].wait_for("rates 2.0 instead of 1.0")
+    wait_until(lambda: f"the cluster needs {last.server_id}" in last.health(), "health names the last old server")
+    install_rates(last, 2)
+    restart(last, WITH_LIBRARY)
+    wait_until_all_have(servers, 5020)
+    with client_of(*servers) as bank:
+        assert bank.deposit("bob", 1) == 2
+
+
+WITH_ENVIRONMENT = "import pathlib\n" + OLD.replace(
+    "+ amount", '+ min(amount, int(pathlib.Path("limit").read_text()))  # deterministic'
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_a_replay_that_differs_takes_another_servers_state_or_raises_an_alarm(tmp_path, stack, count):
+    def set_limit(server, limit=1000):
+        (server.directory / "limit").write_text(str(limit))
+
+    first, *_ = servers = deploy(tmp_path, stack, count, WITH_ENVIRONMENT, prepare=set_limit)
+    with client_of(*servers) as bank:
+        assert bank.deposit("ann", 20) == 20
+    status = lambda: json.loads(first.get("/v1/status")[1])  # noqa: E731
+    deposit_index = status()["applied_index"]
+    wait_until(lambda: (found := status()["comparison"])["index"] > deposit_index and found["equal"], "a digest")
+    for server in servers:
+        server.kill()
+    for server in servers[:2]:
+        set_limit(server, 13)
+    # The server with the right state is up before the others have a leader.
+    for server in reversed(servers):
+        server.start()
+        wait_until(lambda: server.get("/livez")[0] == 200, "it runs")  # noqa: B023
+    if count == 1:
+        assert balance(first) == 13
+        wait_until(lambda: first.health().startswith("Degraded: The past may have changed"), "an alarm")
+    else:
+        wait_until_all_have(servers, 20)
 
 
 PLUGIN = """

@@ -33,9 +33,8 @@ import redis
 
 import txraft
 from tests.releases.replaying import digests, replay, unpack
-from tests.releases.test_frozen_files import reply_to
 from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
-from tests.support.releases import post_with_key
+from tests.support.releases import post_with_key, reply_to
 from txraft.client import connect
 from txraft.storage.clean_stop import take_served
 from txraft.storage.files import FileSystem, Syncs

@@ -24,7 +24,8 @@ from decimal import Decimal
 import pytest
 import redis
 
-from tests.support.processes import RAFTCTL, TWISTD, ask, connected, free_ports, run, started, terminate, wait_until
+from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from tests.support.releases import reply_to
 from txraft.client import connect
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
@@ -161,18 +162,6 @@ def test_a_typed_state_has_every_value_with_its_type(tmp_path, stack, monkeypatc
         with connect(archive.Archive, f"127.0.0.1:{port}") as machine:
             assert machine.counted() == [-1, 2**70 + 1, -2, 2**70 + 2][: 2 * len(parts)]
             assert machine.the_rest() == (items, DRAWS[: 2 * len(parts)], {part: ENDS[part] for part in parts}, True)
-
-
-def reply_to(port, request):
-    reader = wire.Reader(wire.Reply, 1 << 20)
-    with connected(port) as connection:
-        connection.sendall(wire.encode(wire.Hello(1)) + wire.encode(request))
-        replies = []
-        while len(replies) < 2:
-            data = connection.recv(4096)
-            assert data, "the server has closed the connection"
-            replies += reader.feed(data)
-    return replies[1]
 
 
 def containers_after(parts):

@@ -6,6 +6,7 @@ import contextlib
 import importlib.util
 import pathlib
 import re
+import shutil
 import signal
 import threading
 import urllib.error
@@ -35,6 +36,7 @@ class Deployed:
     client_port: int
     http_port: int
     process: object = None
+    paths: tuple = ()
 
     @property
     def server_id(self):
@@ -51,11 +53,18 @@ class Deployed:
         (self.directory / "output").write_text("")
         # Python takes two files of one size and one second for the same.
         command = [TWISTD[0], "-B", *TWISTD[1:], "-n", "--pidfile=", "raftcore", "--config", "raft.conf", *arguments]
-        self.process = self.stack.enter_context(started(command, self.directory))
+        self.process = self.stack.enter_context(started(command, self.directory, *self.paths))
 
     def kill(self):
         self.process.kill()
         self.process.wait()
+
+    def lose_kept_source(self):
+        """Leave this stopped server without copies, as release 0.4 does."""
+        shutil.rmtree(next(self.directory.rglob("kept-source")))
+
+    def health(self):
+        return self.raftctl("health").stdout
 
     def get(self, path):
         """Return the status and the text of an answer of the admin port; 0 if there is none."""
@@ -81,8 +90,8 @@ class Deployed:
         return run([*RAFTCTL, *arguments, "--server", f"127.0.0.1:{self.http_port}"], self.directory)
 
 
-def deploy(directory, stack, count=3, source=OLD, settings=("state_machine=bank:Bank",)):
-    """Start a cluster, and wait until it is ready."""
+def deploy(directory, stack, count=3, source=OLD, settings=("state_machine=bank:Bank",), prepare=lambda server: None):
+    """Start a cluster, and wait until it is ready. `prepare` gets each server before its start."""
     ports, servers = free_ports(3 * count), []
     members = ",".join(f"127.0.0.1:{port}" for port in ports[:count])
     for number in range(count):
@@ -91,6 +100,7 @@ def deploy(directory, stack, count=3, source=OLD, settings=("state_machine=bank:
         lines = [f"servers={members}", f"rpc_port={server.rpc_port}", f"client_port={server.client_port}"]
         lines += [f"http_server_port={server.http_port}", *settings, ""]
         (server.directory / "raft.conf").write_text("\n".join(lines))
+        prepare(server)
         server.start(source)
         servers.append(server)
     for server in servers:

@@ -10,7 +10,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.processes import DEADLINE_S, ROOT, TWISTD
+from tests.support.processes import DEADLINE_S, ROOT, TWISTD, connected
+from txraft.typed.calls import wire
 
 RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9", "0.4": "8abd7ae4"}
 
@@ -44,3 +45,15 @@ def post_with_key(port: int, method: str, arguments: dict[str, object], key: str
     except (OSError, http.client.HTTPException):
         return 0, None
     return answer.status, body if answer.status == 200 else body.get("exception")
+
+
+def reply_to(port, request):
+    reader = wire.Reader(wire.Reply, 1 << 20)
+    with connected(port) as connection:
+        connection.sendall(wire.encode(wire.Hello(1)) + wire.encode(request))
+        replies = []
+        while len(replies) < 2:
+            data = connection.recv(4096)
+            assert data, "the server has closed the connection"
+            replies += reader.feed(data)
+    return replies[1]

@@ -98,7 +98,7 @@ class Network:
 
     def _open_port(self, server: Any) -> None:
         server.node.advertise(client_address=f"{server.server_id}:1")
-        kind = Host if hasattr(Witness, "code") else PackingHost
+        kind = Host if Witness.code is not None else PackingHost
         host = kind(server.node, server.clock, ("127.0.0.1", 1, ""))
         self.factories[server.server_id] = listen(host, Replica(server.machine))
         host.logins._run_in_thread = execute

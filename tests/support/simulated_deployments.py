@@ -5,22 +5,96 @@ from __future__ import annotations
 import itertools
 import random
 
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+from zope.interface import implementer
+
 from tests.support.simulated_clients import Network
 from tests.support.tills import first
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
+from txraft.errors import ChildFailed, WrongVersion
 from txraft.fingerprint import code_of
+from txraft.interfaces import SnapshotWay
+from txraft.node.deployments import kept_code
+from txraft.node.deployments.kept_code import IKeptCode
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
 SELL = first.Till.sell
+WAY = SnapshotWay.INLINE
 
 
 def show_code(monkeypatch):
     """Let nodes see the code of their machines. The simulation's usual checks know only one code."""
-    monkeypatch.setattr(Witness, "code", property(lambda witness: witness._machine.code), raising=False)
+    monkeypatch.setattr(Witness, "code", property(_code_with_libraries))
+
+
+def _code_with_libraries(witness):
+    code = witness._machine.code
+    return code and attrs.evolve(code, libraries=getattr(witness._machine, "libraries", {}))
+
+
+@implementer(IKeptCode)
+class KeptCode:
+    """
+    The copies on one simulated disk. A child works in this process, and ends a little later.
+
+    :ivar problem: with one, each child fails.
+    """
+
+    def __init__(self, world, name):
+        self.copies, self.problem, self.replays = {}, "", 0
+        self._world, self._name = world, name
+
+    def has(self, fingerprint):
+        return fingerprint in self.copies
+
+    def keep_only(self, fingerprints):
+        own = self._world.codes[self._name]
+        self.copies = {key: code for key, code in self.copies.items() if key in fingerprints or code is own}
+
+    def probe(self, fingerprint):
+        return Deferred.fromCoroutine(self._start())
+
+    async def _start(self):
+        await deferLater(self._world.cluster.servers[self._name].clock, 0.3)
+        if self.problem:
+            raise ChildFailed(self.problem)
+
+    def replay(self, order, runs, store):
+        return Deferred.fromCoroutine(self._replay(order, runs, store))
+
+    async def _replay(self, order, runs, store):
+        await self._start()
+        self.replays += 1
+        server, sessions, chunks = self._world.cluster.servers[self._name], [], []
+        if order.snapshot is not None:
+            reader = await store.open(order.snapshot)
+            while (chunk := await reader.next_chunk()) is not None:
+                chunks.append(chunk)
+            while (coming := reader.next_sessions()) is not None:
+                sessions.append(await coming)
+            reader.close()
+        machine = self._world.new_machine(self._name, self.copies[order.fingerprint])
+        child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
+        try:
+            state = kept_code.replay(child, order, sessions, chunks, runs, lambda: None)
+        except WrongVersion as error:
+            raise ChildFailed(str(error)) from None
+        writer = store.begin(order.meta)
+        try:
+            for chunk in state.sessions.chunks():
+                await writer.write_sessions(chunk)
+            for chunk in child.snapshot():
+                await writer.write(chunk)
+            return await writer.commit()
+        except CancelledError:
+            writer.abort()
+            raise
 
 
 class World:
@@ -29,14 +103,15 @@ class World:
 
     :ivar told: the result of each acknowledged sale, by its number.
     :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
+    :ivar kept: each server's copies. Without `has_copies`, they stay empty, as for a class in `__main__`.
+    :ivar libraries: those that are installed on each host. A server finds them at its start.
     """
 
-    def __init__(self, seed=0, size=3, passive=0, code=first, **settings):
+    def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, **settings):
+        self.has_copies, self.kept, self.libraries = has_copies, {}, {}
         self.codes, self.told, self.snapshots = {}, {}, []
         self.rng, self._numbers = random.Random(seed), itertools.count()
-        self.cluster = Cluster(
-            seed, size, machine_of=lambda name: TypedStateMachine(self.codes[name].Till), passive=passive, **settings
-        )
+        self.cluster = Cluster(seed, size, machine_of=self.new_machine, passive=passive, **settings)
         self.ids, self.run, self.node = self.cluster.founders, self.cluster.run, self.cluster.node
         # An unconfirmed state may differ from any replay. `check` judges snapshots and the final state instead.
         self.cluster.record.note_state = lambda position, chunks: True
@@ -49,6 +124,11 @@ class World:
             self.start(name, code)
         self.wait(lambda: all(self.serves(name) and self.active(name) for name in self.ids))
 
+    def new_machine(self, name, code=None):
+        machine = TypedStateMachine((code or self.codes[name]).Till)
+        machine.libraries = self.libraries.get(name, {"rates": "1.0"})
+        return machine
+
     # -- operators
 
     def start(self, name, code=None, **settings):
@@ -57,6 +137,9 @@ class World:
         usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
         self.cluster.start(name)
         self.cluster._settings = usual
+        kept = self.node(name)._replays.kept = self.kept.setdefault(name, KeptCode(self, name))
+        if self.has_copies:
+            kept.copies[code_of(self.codes[name].Till).fingerprint] = self.codes[name]
 
     def kill(self, *names):
         for name in names:

@@ -521,9 +521,10 @@ class Raft:
 
     # -- snapshots
 
-    def snapshot_meta(self) -> SnapshotMeta:
-        """Return what a snapshot of the present state machine stands for."""
-        index, term = self.applied_index, self.log.term(self.applied_index)
+    def snapshot_meta(self, index: int = 0) -> SnapshotMeta:
+        """Return what a snapshot of the present state machine stands for, or one that ends at an earlier `index`."""
+        index = index or self.applied_index
+        term = self.log.term(index)
         assert term is not None, (index, self.log.base_index)
         membership = self.memberships.at(index)
         return SnapshotMeta(

@@ -137,7 +137,7 @@ class Health:
         self.own = known[own_id] = self._report(status, reasons, now)
         self._looked = now
         raft = self.node.raft
-        verdict = judge(own_id, raft.membership if raft else Membership("", ()), known)
+        verdict = judge(own_id, raft.membership if raft else Membership("", ()), known, self.node.deployments.outlook)
         leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
         self.leaders = known.get(leader_id or "")
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)

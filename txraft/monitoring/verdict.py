@@ -7,7 +7,7 @@ The one verdict on a cluster: healthy, degraded or unavailable. It is a pure fun
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import attrs
 
@@ -26,6 +26,11 @@ _FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down", "re
 
 _STILL_VOTES = {"no_leader", "diverged", "restoring", "replaying", "confirming", "code_differs"}
 """A server with these findings serves no clients, but it counts towards a majority."""
+
+_HOLDS_COMMANDS = {"confirming", "code_differs"}
+"""A leader with these findings appends no commands."""
+
+_NO_SPARE = "The cluster survives no failure; that takes three voters."
 
 _ADVICE = {
     "slow_disk": "Look for what else uses that disk, and for its errors in the system's log.",
@@ -101,8 +106,18 @@ def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, A
     }
 
 
-def judge(own_id: str, membership: Membership, reports: Mapping[str, ServerReport]) -> Verdict:
-    """Return the verdict. `reports` has this server's, and the fresh ones of other members, by server id."""
+def judge(
+    own_id: str,
+    membership: Membership,
+    reports: Mapping[str, ServerReport],
+    in_deployment: Callable[[int], tuple[int, list[str]]] = lambda spare: (spare, []),
+) -> Verdict:
+    """
+    Return the verdict.
+
+    :param reports: this server's, and the fresh ones of other members, by server id.
+    :param in_deployment: see `Deployments.outlook`.
+    """
     if own_id not in membership.members:
         alone = tuple(_problems(own_id, {own_id: reports[own_id]}, {}))
         return _verdict(UNAVAILABLE, alone, "", None)
@@ -121,16 +136,22 @@ def judge(own_id: str, membership: Membership, reports: Mapping[str, ServerRepor
     # The cause of an outage comes first, and then a difference between replicas, because it can't heal by itself.
     cause = leader_id or own_id
     problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != "diverged"))
-    if leader_id is None or leader_id in out or spare < 0:
+    is_held = any(each.code in _HOLDS_COMMANDS and leader_id in each.server_ids for each in problems)
+    if leader_id is None or leader_id in out or spare < 0 or is_held:
         return _verdict(UNAVAILABLE, tuple(problems), "", spare)
+    survived, serving = in_deployment(spare)
+    future = _needs(serving) if spare and not survived else outlook(survived)
     if problems:
-        return _verdict(DEGRADED, tuple(problems), outlook(spare), spare)
-    return _healthy(len(membership.voters), spare)
+        return _verdict(DEGRADED, tuple(problems), future, survived)
+    return _healthy(len(membership.voters), future if spare else _NO_SPARE, survived)
 
 
-def _healthy(voters: int, spare: int) -> Verdict:
+def _needs(serving: list[str]) -> str:
+    return f"Until the deployment is finished, the cluster needs {', '.join(serving)}: if it fails, nothing is served."
+
+
+def _healthy(voters: int, future: str, spare: int) -> Verdict:
     up = {1: "the only voter is up", 2: "both voters are up"}.get(voters, f"all {voters} voters are up")
-    future = outlook(spare) if spare else "The cluster survives no failure; that takes three voters."
     return Verdict(HEALTHY, f"Healthy: {up}. {future}", future, spare, ())
 
 

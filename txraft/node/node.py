@@ -50,7 +50,8 @@ from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.deployments.kept_code import IKeptCode
 from txraft.node.deployments.migrations import Migrations
-from txraft.node.deployments.rules import Deployments
+from txraft.node.deployments.replays import Replays
+from txraft.node.deployments.rollout import Deployments
 from txraft.node.deployments.stopping import Stopping
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.diagnosis.log_lines import LogLines
@@ -192,14 +193,18 @@ class RaftNode(Service):
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
-        self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, end_reads)
+        self._replays = replays = Replays(server, state, store.snapshots, snapshots)
+        self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, replays, end_reads)
         self.migrations = Migrations(server, state, upgrades, snapshots, forker)
         self._stopping = Stopping(server, state, store, snapshots, deployments)
         self.succession = Succession(server, state, self.applier, replicas.quarantined, self._transfer)
-        self.succession.preferred += deployments.serving, deployments.confirmed, replicas.sources
-        self.inspector = Inspector(
-            server, store, self.sessions, snapshots, replicas, upgrades, deployments.fingerprints
+        self.succession.preferred += (
+            deployments.serving,
+            deployments.confirmed,
+            deployments.with_majority,
+            replicas.sources,
         )
+        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, deployments.codes)
         self.checks: list[Check] = self.inspector.checks
         self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
 
@@ -537,6 +542,7 @@ class RaftNode(Service):
         self.belonging = self.inspector.belonging = belonging
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
+        self._replays.kept = self.kept_code
         self.deployments.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
@@ -610,6 +616,7 @@ class RaftNode(Service):
             lambda: self.end_reads(stopped),
             lambda: self.replicas.end(stopped),
             self.migrations.stop,
+            self._replays.stop,
             lambda: self._changes.end(why, stopped),
             lambda: self.belonging.end(stopped) if self.belonging else None,
         ):
@@ -845,7 +852,7 @@ class RaftNode(Service):
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
         elif self._state.doubt_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
-        if is_trusted and not self.deployments.is_busy:
+        if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
             return False
         self.deployments.note(raft)
         return self.replicas.holds_state or self.deployments.holds_state

@@ -2,8 +2,8 @@
 Rolling upgrades: what is new begins when all members know it.
 
 That holds for a new release of txraft (`txraft.core.levels`), and for a new version of the state machine
-(`IVersionedMachine`). Only the leader decides, because another server's membership may be old. The others learn the
-decision from the log.
+(`IVersionedMachine`). But the versions of a typed machine become active with its code: see `append_versions`. Only the
+leader decides, because another server's membership may be old. The others learn the decision from the log.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
 from txraft.interfaces import ILeveledMachine, IMachineWithParts, IStateMachine, IVersionedMachine
+from txraft.machine_extras import extras_of
 from txraft.node.local_server import LocalServer
 from txraft.node.token_floor import TokenFloor
 
@@ -32,14 +33,15 @@ class Upgrades:
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
         self._server = server
         self._machine: Any = IVersionedMachine(machine, None)
+        self._extras = extras_of(machine)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
         # A typed machine would append an upgrade for each new level. So a machine names the newest one that matters.
-        self._machine_levels = Level(getattr(self._machine, "newest_level", Level.V0_3)), Level.V0_3
-        self.switching: Any = getattr(self._machine, "switching", None) if self._is_leveled else None
+        self._machine_levels = Level(self._extras.newest_level), Level.V0_3
+        self.switching: Any = self._extras.switching
         self._migrating: tuple[Leader | None, int] = None, 0
         """The leadership that has appended the last entry of a migration, and that entry."""
         self._transport = server.transport
-        self._token_floor = TokenFloor(server, self._machine)
+        self._token_floor = TokenFloor(server, self._extras)
         self.is_settled = False
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
@@ -128,6 +130,13 @@ class Upgrades:
         self.is_settled &= upgrade is None
         if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
             return
+        self._append(leader, upgrade, with_version)
+
+    def append_versions(self, leader: Leader) -> None:
+        """Activate the versions of this server's class, although some members may lack them. Those then stop."""
+        self._append(leader, self._machine.next_upgrade(self._extras.newest_level, True), with_version=True)
+
+    def _append(self, leader: Leader, upgrade: bytes, with_version: bool) -> None:
         # Without a reservation, because it must not come after a client's command that has one.
         leader.append_unreserved(EntryKind.COMMAND, upgrade)
         self._proposed = leader, upgrade
@@ -189,8 +198,8 @@ class Upgrades:
     @property
     def title(self) -> str:
         """What people call the state machine: the class of a typed one, else the name of its plugin."""
-        kind = getattr(self._machine, "running_class", None)
-        return getattr(kind, "__name__", "") or machine_name(self._server.identity.machine)
+        kind = self._extras.running_class
+        return str(kind.__name__) if kind else machine_name(self._server.identity.machine)
 
     @property
     def active_version(self) -> str:

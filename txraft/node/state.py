@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextvars import copy_context
 from decimal import getcontext, setcontext
+from enum import IntEnum
 from functools import partial
 from typing import Any
 
@@ -27,12 +28,12 @@ from txraft.interfaces import (
     IStateMachine,
     ITimedStateMachine,
     ITimeOfDayMachine,
-    IVersionedMachine,
 )
+from txraft.machine_extras import extras_of
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.requests.pending import Proposals
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Point
+from txraft.sessions.comparisons import Activate, Point
 from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
@@ -52,6 +53,18 @@ _SEQUENCES = (list, Sequence)
 """`list` comes first, since the test for an abstract class is slow."""
 
 
+class Doubt(IntEnum):
+    """Why a state is unconfirmed. Of several causes, the highest counts."""
+
+    NONE = 0
+    DIGEST = 1
+    """The active code has replayed the log, and has given another digest than before the restart."""
+    LIBRARIES = 2
+    """The active source has applied an entry, but with other versions of libraries."""
+    SOURCE = 3
+    """Other source has applied an entry."""
+
+
 class State:
     """
     The user's state machine and the table of client sessions and users, both at the same index of the log.
@@ -61,19 +74,24 @@ class State:
     :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
-    :ivar additions: the machine's `txraft.typed.versions.additions.Additions`; None if it isn't a typed one.
+    :ivar extras: see `MachineExtras`.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
     :ivar is_foreign: whether other code is active. See `txraft.node.deployments.rules`.
-    :ivar doubt_index: the first entry that foreign code has applied since the state was last confirmed; 0: none.
-    :ivar is_trusted: neither of the two is the case, so the state may give results.
+    :ivar doubt: why the state is unconfirmed, if it is.
+    :ivar doubt_index: the first entry whose effect is unconfirmed; 0: none.
+    :ivar is_trusted: the code is active and the state is confirmed.
+    :ivar activations: the code that was active at `origin`, if there was any, and each later one.
+    :ivar ignores_libraries: whether other versions of libraries count as the same code. Only a child sets this.
+    :ivar unchecked_index: a check at which a replay has yet to be compared with this server's earlier digest; 0: none.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
         """:param code: of a machine that has no attribute `code` for it. A migration changes that of a typed one."""
         self.code = self._code = code
-        self.changed_index = self.doubt_index = 0
+        self.changed_index = self.doubt_index = self.unchecked_index = 0
+        self.doubt, self.activations = Doubt.NONE, list[Activate]()
         self.ignores_libraries = False
         self.is_foreign, self.is_trusted = False, True
         self.machine = machine
@@ -88,7 +106,7 @@ class State:
         self._timed: Any = machine if ITimedStateMachine.providedBy(machine) else None
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
-        self.additions: Any = getattr(IVersionedMachine(machine, None), "txraft_additions", None)
+        self.extras = extras_of(machine)
         self._note_code()
 
     @property
@@ -96,42 +114,77 @@ class State:
         """That of `code`."""
         return self.code.fingerprint if self.code else UNKNOWN_CODE
 
+    @property
+    def libraries(self) -> dict[str, str]:
+        """Those of `code`."""
+        return self.code.libraries if self.code else {}
+
+    @property
+    def awaits_versions(self) -> bool:
+        """Whether this server's code is active, and the versions that come with it aren't yet."""
+        return not self.is_foreign and self.lacks_versions_of(self._comparisons.code)
+
+    def lacks_versions_of(self, code: Activate | None) -> bool:
+        """Return whether `code` names the versions of this server's class, and others are active."""
+        own = self.extras.class_versions
+        return bool(own) and code is not None and code.versions == own and self.extras.versions() not in ({}, own)
+
+    def is_confirmed_by(self, snapshot_index: int) -> bool:
+        """Return whether a snapshot that ends at this entry would replace unconfirmed effects."""
+        return 0 < self.doubt_index <= snapshot_index and snapshot_index > self.origin
+
     def confirm(self) -> None:
         """The state is known to be what the active code has made."""
-        self.doubt_index = 0
+        self.doubt, self.doubt_index = Doubt.NONE, 0
         self._note_code()
+
+    def suspect(self, index: int, cause: Doubt) -> None:
+        """The state is unconfirmed from this entry on."""
+        self.doubt, self.doubt_index = max(self.doubt, cause), min(self.doubt_index or index, index)
+        self.is_trusted = False
 
     def restored(self, snapshot: Snapshot) -> None:
         """The machine and the sessions have got the state of this snapshot."""
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
+        active, additions = self._comparisons.code, self.extras.txraft_additions
+        self.activations = [] if active is None else [active]
         self.confirm()
-        is_active = self._comparisons.code is not None and not self.is_foreign
-        if is_active and self.additions is not None and self.additions.lacked_fields:
-            # This code may have filled them before the old class wrote the snapshot.
-            self.doubt_index = self.origin
-            self._note_code()
+        if self.origin >= self.unchecked_index:
+            self.unchecked_index = 0
+        # Under release 0.4, this code may have filled new fields before the old class wrote the snapshot.
+        if active and not active.versions and not self.is_foreign and additions and additions.lacked_fields:
+            self.suspect(self.origin, Doubt.SOURCE)
 
     def _note_code(self) -> None:
-        own, active = getattr(self.machine, "code", None), self._comparisons.code
+        own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
         self.code = own if isinstance(own, Code) else self._code
-        self.is_foreign = active is not None and active.fingerprint != self.fingerprint
-        self.is_trusted = not (self.is_foreign or self.doubt_index)
-        if self.additions is not None and self.additions.is_protected is (active is None):
-            self.run(self.additions.protect, active is not None)
+        libraries = active.libraries if active is not None and self.ignores_libraries else self.libraries
+        self.is_foreign = active is not None and not active.is_of(self.fingerprint, libraries or {})
+        self.is_trusted = not (self.is_foreign or self.doubt)
+        if additions is not None and additions.is_protected is (active is None):
+            self.run(additions.protect, active is not None)
 
     def _note_change(self, run: EntryRun) -> None:
         self.changed_index = run.last_index
-        if self.is_foreign and not self.doubt_index:
-            self.doubt_index = run.first_index
+        if self.is_foreign:
+            self._doubt_own_code(run.first_index)
 
-    def _note_activation(self, first_index: int) -> None:
-        """Other code has become active, for the entries from `first_index` on."""
-        self._note_code()
-        if self.is_foreign and self.changed_index >= first_index:
-            first_index = max(first_index, self.origin + 1)
-            self.doubt_index = min(self.doubt_index or first_index, first_index)
-        elif not self.is_foreign and self.doubt_index >= first_index:
+    def _doubt_own_code(self, index: int) -> None:
+        active = self._comparisons.code
+        self.suspect(index, Doubt.LIBRARIES if active and active.fingerprint == self.fingerprint else Doubt.SOURCE)
+
+    def _note_activation(self, index: int, code: Activate) -> None:
+        """The entry at `index` has activated code, which may claim earlier entries."""
+        is_first, first_index = not self.activations, code.first_index
+        self.activations.append(code)
+        if self.doubt_index >= first_index:
             self.confirm()
+        self._note_code()
+        if not is_first and first_index <= self.origin:
+            # The snapshot has what the old code has made of these entries.
+            self.suspect(index, Doubt.SOURCE)
+        if self.is_foreign and self.changed_index >= first_index:
+            self._doubt_own_code(max(first_index, self.origin + 1))
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -175,7 +228,7 @@ class State:
             self._note_code()
         # An entry that chooses another class of a typed machine runs no command of either.
         if was_foreign and self.is_foreign:
-            self.doubt_index = self.doubt_index or run.first_index
+            self._doubt_own_code(run.first_index)
         return results
 
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
@@ -184,7 +237,7 @@ class State:
             before = self._comparisons.code
             self._comparisons.apply(Point(index, run.time_ms), data)
             if (active := self._comparisons.code) is not before and active is not None:
-                self._note_activation(active.first_index)
+                self._note_activation(index, active)
         return range(run.first_index, run.last_index + 1)
 
     def _advance(self, run: EntryRun) -> None:

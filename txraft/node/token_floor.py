@@ -9,14 +9,13 @@ these rules.
 
 from __future__ import annotations
 
-from typing import Any
-
 from twisted.logger import Logger
 
 from txraft.core import cluster_id as ids
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
+from txraft.machine_extras import MachineExtras
 from txraft.node.local_server import LocalServer
 
 
@@ -25,7 +24,7 @@ class TokenFloor:
 
     _log = Logger()
 
-    def __init__(self, server: LocalServer, machine: Any) -> None:
+    def __init__(self, server: LocalServer, machine: MachineExtras) -> None:
         self._server = server
         self._machine = machine
 
@@ -34,7 +33,7 @@ class TokenFloor:
         identity = self._server.identity
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
-        if is_reborn and is_alone and getattr(self._machine, "has_counters", False):
+        if is_reborn and is_alone and self._machine.has_counters:
             self._server.may_owe_floor = raft.holds_time = raft.holds_votes = True
 
     def propose(self, leader: Leader) -> None:

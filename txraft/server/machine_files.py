@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txraft.errors import ChildFailed, DatabaseFailed
+from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.diagnosis.reason import Reason
 from txraft.node.snapshots.forking import Forker, IForker, Job
@@ -34,7 +35,8 @@ INLINE_S = 0.05
 
 def files_of(machine: object) -> Files | None:
     """Return the files of a state machine; None if it has none."""
-    return getattr(machine, "txraft_files", None)
+    files: Files | None = extras_of(machine).txraft_files
+    return files
 
 
 class MachineFiles(MultiService):

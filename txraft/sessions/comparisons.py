@@ -96,11 +96,20 @@ class Activate(Struct, frozen=True, tag="activate"):
     fields.
 
     :ivar first_index: the entries from here on are this code's, even if they come before this entry.
+    :ivar versions: those of this code's class, by path. If they aren't active, the next entry activates them. It is
+        set once all members run release 0.5.
+    :ivar libraries: it is set once all members have had the same versions.
     """
 
     fingerprint: str
     modules: dict[str, str]
     first_index: int
+    versions: dict[str, int] | UnsetType = UNSET
+    libraries: dict[str, str] | UnsetType = UNSET
+
+    def is_of(self, fingerprint: str, libraries: Mapping[str, str] | None) -> bool:
+        """Return whether a server with this source and these libraries has this code."""
+        return self.fingerprint == fingerprint and (self.libraries is UNSET or self.libraries == libraries)
 
 
 class Alarm(Struct, frozen=True):

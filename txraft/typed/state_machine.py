@@ -29,6 +29,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
+from txraft.machine_extras import MachineExtras
 from txraft.typed.calls.methods import (
     STOPPING,
     TAG,
@@ -106,28 +107,26 @@ _heads = Codec(_Head)
 
 @implementer(IStateMachine, IComparedMachine, ITimeOfDayMachine, ILeveledMachine, IStreamedSnapshot, IPreparedRestore)
 @implementer(IMachineWithParts, IProposingMachine)
-class TypedStateMachine:
+class TypedStateMachine(MachineExtras):
     """
     A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls.methods`.
 
     The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
 
     :ivar machine: the user's machine. Until a migration has switched it, that is an object of an old class.
-    :ivar running_class: its class.
-    :ivar code: the code of that class; see `txraft.fingerprint`.
     :ivar parts: that machine, and its parts that are in force, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
     :ivar counts: of the active commands and queries, by their names with the path.
     :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
-    :ivar switching: the migrations to later classes.
     :ivar floor: see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
-    :ivar txraft_additions: see `txraft.typed.versions.additions`.
-    :ivar txraft_files: None unless one of the classes has a `Database`.
     """
 
     _log = Logger()
+    switching: Switching
+    txraft_additions: Additions
+    txraft_files: Files | None
     _calls: Codec
     _leader_calls: Codec
     _run: Callable[[bytes, bool], bytes]
@@ -168,6 +167,7 @@ class TypedStateMachine:
         self._failing: set[object] = set()
         self._layout = layout_of(kind)
         self._own = self._lineage.schemas(kind)
+        self.class_versions = {path: schema.version for path, schema in self._own.items()}
         self._objects = parts_in(machine)
         self._image = image_of(kind)
         self._dues: tuple[object, Dues] = None, NEVER  # After the position for which they hold.
@@ -657,7 +657,7 @@ class TypedStateMachine:
         self._follow_calls(now)
         self._follow_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
-        is_own = self.versions() == {path: schema.version for path, schema in self._own.items()}
+        is_own = self.versions() == self.class_versions
         is_own = is_own and not any(own.is_ahead_of(self._schemas[path]) for path, own in self._own.items())
         self.upgrade = None if is_own else self._make_upgrade(Level.V0_3, True)
         self.txraft_additions.follow([*self._additions()], self._own[""].version)

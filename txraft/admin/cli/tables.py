@@ -103,7 +103,8 @@ def _versions(own: str, active: str = "") -> str:
 def _code(member: Answer) -> str | None:
     if member["has_active_code"] is None:
         return member["fingerprint"] or None
-    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']})"
+    differs = ", computes another state" if member.get("code_differs") else ""
+    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']}){differs}"
 
 
 def active(machine: Answer) -> str:

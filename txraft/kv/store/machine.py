@@ -84,6 +84,7 @@ from txraft.kv.store.values import (
     type_name,
 )
 from txraft.kv.store.versions import LEVEL, VERSION, check_version
+from txraft.machine_extras import MachineExtras
 
 CORRUPT = Refused(b"ERR unreadable command, skipped; check that all servers run the same version of txraft")
 
@@ -149,7 +150,7 @@ _FEW_KEYS, _LARGE_BYTES, _STEP_BYTES = 20_000, 16 << 10, 1 << 20
 
 
 @implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
-class KeyValueMachine(Keyspace):
+class KeyValueMachine(Keyspace, MachineExtras):
     """
     All keys and values, and the commands and queries on them.
 

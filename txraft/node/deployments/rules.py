@@ -1,72 +1,63 @@
 """
-Keeps changed code from changing the past.
+The rules that keep changed code from changing the past. They are pure: `rollout` gathers the `Facts`, and acts.
 
 The log has calls, and not their effects. So an entry means what the code does that was *active* at that entry. An
-`Activate` entry names that code by its fingerprint. These rules keep each acknowledged command's effect:
+`Activate` entry names that code. Each server is in one `Stage`, and `MAY` says what it may do there.
 
-1. A server's state is *unconfirmed* once other code than the active one has applied an entry (`State.doubt_index`). It
-   takes no snapshot then, so each snapshot has a confirmed state.
-2. An equal digest confirms the state again (`txraft.node.replicas.confirmation`), if it covers the whole state
-   (`txraft.typed.versions.additions`). So does the snapshot of another server.
-3. Only a server with the active code and a confirmed state serves clients. The others are *on standby*: they vote and
-   apply entries, and send their clients to the leader.
-4. A leader with a confirmed state activates its own code if no server that serves can lead. Until then, it appends no
-   commands, and its entries stop the clock, so that no timer fires.
-5. The last server with the active code appends a check before it stops, so that its successor is confirmed.
-6. A clean stop takes a snapshot, so an ordinary deployment replays nothing (`txraft.node.deployments.stopping`).
+**Confirmed states.** A state is *unconfirmed* once other code than the active one has applied an entry to it. Such a
+server takes no snapshot, so each snapshot has a confirmed state. What it computes is only a short cut. It is confirmed
+by the first of these:
 
-After a clean stop of all servers under load, the logs may end with entries that no server has applied. No client has
-seen their effect, so any code may apply them. That is known once all members have said how far they have served.
+1. an equal digest in the log (`txraft.node.replicas.confirmation`)
+2. a snapshot from a confirmed leader
+3. a snapshot from a child that has run the kept copy of the active code (`txraft.node.deployments.replays`)
+
+**One switch.** While a voter with the active code is up, it leads and answers each call. After that, a confirmed leader
+activates its own code, but only if a majority of the voters has that code. The versions of its class follow in the next
+entry, and nobody serves in between. Until then the leader appends no commands, and its entries stop the clock, so that
+no timer fires between two codes.
+
+**If no state can be confirmed**, `Excuse` has the cases in which the cluster goes on. Otherwise it waits for an
+operator. It also waits while no code has a majority.
 
 Each server sends its `Standing` to the others. The log doesn't depend on these messages; only decisions of leaders do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from itertools import combinations
+from typing import NamedTuple
 
-import msgspec
-from twisted.logger import Logger
+from msgspec import UNSET, Struct
 
-from txraft.core.change import Change
-from txraft.core.leader import Leader
-from txraft.core.levels import Level
-from txraft.core.log import EntryKind
-from txraft.core.messages import Report
-from txraft.core.raft import Raft
-from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
-from txraft.node.deployments import texts
-from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
-from txraft.node.local_server import LocalServer, Phase
-from txraft.node.peer_versions import Upgrades
-from txraft.node.replicas.comparison import Replicas
-from txraft.node.replicas.confirmation import Confirmation, Result
-from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State
-from txraft.sessions.comparisons import Activate, encode
+from txraft.core.membership import Membership
+from txraft.core.quorum import is_quorum
+from txraft.node.replicas.confirmation import Result
+from txraft.node.state import Doubt
+from txraft.sessions.comparisons import Activate
 
 STANDING = b"\xc1"
 """How the payload of a `Report` begins if it is a `Standing`."""
 
-REPEAT_S = 1.0
-"""A server repeats its standing after this time, since a message may get lost."""
-
-FRESH_S = 3.0
-"""A standing counts for this long."""
-
-USUAL_ROLLOUT_S = 600.0
-"""A cluster that runs different code for longer than this isn't "Healthy". Not each of its servers can take over."""
+CHECK, SNAPSHOT = "check", "snapshot"
 
 
-class Standing(msgspec.Struct, frozen=True):
+class Standing(Struct, frozen=True, omit_defaults=True):
     """
-    What a server tells the others about its code.
+    What a server tells the others about its code. Release 0.4 sends only the fields without a default.
 
     :ivar serves: it has the active code and a confirmed state.
-    :ivar is_confirmed: no entry has put its state in doubt, and it isn't quarantined.
-    :ivar served_index: no client has seen the effect of a later entry on this server. 0 while it serves.
-    :ivar wants: what it needs from the leader to be confirmed: "check", "snapshot", or nothing.
-    :ivar differs: its changed code has given another state, and an operator has to decide.
+    :ivar is_confirmed: its state is confirmed, and it isn't quarantined.
+    :ivar served_index: no later entry has had an effect for a client of this server, or in its snapshots. 0 while it
+        serves.
+    :ivar wants: what it needs from the leader to be confirmed: `CHECK`, `SNAPSHOT`, or nothing.
+    :ivar differs: its changed code has given another state than the active code.
+    :ivar libraries: see `Code`. None: it runs release 0.4.
+    :ivar wanted_index: a snapshot that includes this entry would confirm it. 0: it needs none now.
+    :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
+    :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
     """
 
     fingerprint: str
@@ -76,408 +67,370 @@ class Standing(msgspec.Struct, frozen=True):
     served_index: int
     wants: str
     differs: bool
+    libraries: dict[str, str] | None = None
+    wanted_index: int = 0
+    has_copy: bool = False
+    may_replay: bool = False
 
 
-_standings = msgspec.msgpack.Decoder(Standing)
+class Replay(Enum):
+    """Whether the kept source can confirm this server's state."""
+
+    NO = auto()
+    """There is no need, no copy, or the child has failed."""
+    POSSIBLE = auto()
+    RUNNING = auto()
+    LACKS_LIBRARIES = auto()
+    """It could, but with other versions of libraries than the active code had."""
 
 
-class Deployments:
+class Facts(Struct, frozen=True, kw_only=True):
     """
-    One server's part in these rules. It does nothing for the key-value store, whose code is txraft's.
+    All that one server knows. `State` explains `doubt`, `doubt_index`, `is_foreign` and `awaits_versions`.
 
-    :ivar is_busy: whether to call `note` after each run of entries.
-    :ivar is_leaving: whether this server is about to stop.
+    :ivar membership_index: the entry of the last change of the members.
+    :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
+    :ivar others: the standings of the other members that are up.
+    :ivar unheard: the members that are up, but have sent no standing. A follower only knows that of its leader.
+    :ivar active: the active code; None if there is none yet.
+    :ivar level: the highest of the levels 4 and 5 that all members have; else 0. Only a leader needs it.
+    :ivar served_index: see `Standing`.
+    :ivar has_migrated: a migration has just replaced its code. That happens on all servers.
+    :ivar is_paused: it applies nothing, since its state is being compared or saved.
+    :ivar is_handing_over: it stops, and is the last voter with the active code.
+    :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
+    :ivar has_waited: no voter has served for `LIBRARY_WAIT_S`.
     """
 
-    _log = Logger()
-
-    def __init__(
-        self,
-        server: LocalServer,
-        state: State,
-        replicas: Replicas,
-        snapshots: SnapshotKeeper,
-        upgrades: Upgrades,
-        end_reads: Callable[[Refusal], None],
-    ) -> None:
-        self._end_reads = end_reads
-        self.is_busy = self.is_leaving = False
-        self._server, self._clock, self._state = server, server.clock, state
-        self._replicas, self._snapshots, self._upgrades = replicas, snapshots, upgrades
-        self._table = state.sessions.comparisons
-        replicas.witnesses = self._witnesses
-        self._peers: dict[str, tuple[float, Standing]] = {}
-        self._sent: tuple[float, object] = 0.0, None
-        self._served_index, self._leaves_at = 0, 0.0
-        self._is_new = False
-        """Whether this server has started empty, and has yet to get the cluster's state."""
-        self._served_under: Activate | None = None
-        self._settled: Leader | None = None
-        """The leadership of this server that may append commands."""
-        self._activating: Leader | None = None
-        self._is_handing_over = self._has_agreed = self._needs_snapshot = False
-        self._announced: Activate | None = None
-        self._told: tuple[str, float, bool] = "", 0.0, False
-        """The last reason, since when it holds, and whether the log has it."""
+    server_id: str
+    membership: Membership
+    membership_index: int = 0
+    last_index: int = 0
+    leader_id: str | None = None
+    is_current: bool = False
+    others: Mapping[str, Standing] = {}
+    unheard: tuple[str, ...] = ()
+    active: Activate | None = None
+    level: int = 0
+    fingerprint: str
+    libraries: dict[str, str] = {}
+    is_foreign: bool = False
+    doubt: Doubt = Doubt.NONE
+    doubt_index: int = 0
+    awaits_versions: bool = False
+    served_index: int = 0
+    replay: Replay = Replay.NO
+    has_migrated: bool = False
+    is_quarantined: bool = False
+    is_paused: bool = False
+    is_leaving: bool = False
+    is_handing_over: bool = False
+    may_accept: bool = False
+    has_waited: bool = False
 
     @property
-    def is_enabled(self) -> bool:
-        """Whether these rules apply. A machine needs digests for them."""
-        return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
+    def voters(self) -> dict[str, Standing]:
+        """The standings of the other voters that are up."""
+        return {name: each for name, each in self.others.items() if self.membership.is_voter(name)}
 
     @property
-    def is_proven(self) -> bool:
-        """Whether this server is on standby, and a rollout may go on: it has agreed with a server that serves."""
-        raft = self._server.raft
-        if raft is None or not (self._state.is_foreign and self._has_agreed):
-            return False
-        return any(each.serves for each in self._others(raft).values())
+    def staying(self) -> dict[str, Standing]:
+        """Those of `voters` that aren't about to stop."""
+        return {name: each for name, each in self.voters.items() if not each.is_leaving}
 
     @property
-    def holds_state(self) -> bool:
-        """Whether to apply nothing: this server stops, and its last snapshot needs a confirmed state."""
-        return self.is_leaving and self._state.is_foreign and not self._state.doubt_index
+    def knows_voters(self) -> bool:
+        """Whether it has a leader, has caught up with that leader's term, and has heard from the voters that are up."""
+        return self.is_current and not any(map(self.membership.is_voter, self.unheard))
 
     @property
-    def served_index(self) -> int:
-        """See `Standing`. After a crash, it is the end of the log."""
-        raft = self._server.raft
-        is_serving = raft is not None and raft.is_restored and self._state.is_trusted
-        return max(self._served_index, raft.applied_index if raft is not None and is_serving else 0)
+    def are_all_up(self) -> bool:
+        """Whether each voter is up."""
+        return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
 
-    def start(self, raft: Raft, served_index: int | None) -> None:
-        """:param served_index: see `Recovered`."""
-        self._served_index = raft.log.last_index if served_index is None else served_index
-        self._is_new = raft.log.last_index == 0
-        self._upgrades.start(raft)
-        self.note(raft)
 
-    def receive(self, sender: str, payload: bytes) -> bool:
-        """Take the payload of a `Report` if it is a standing, and return whether it is one."""
-        if not payload.startswith(STANDING):
-            return False
-        try:
-            self._peers[sender] = self._clock.seconds(), _standings.decode(payload[1:])
-        except (ValueError, RecursionError, msgspec.DecodeError):
-            self._peers.pop(sender, None)
+# -- what a server may do
+
+
+class Stage(Enum):
+    """Where one server is in a deployment."""
+
+    SERVING = auto()
+    """It has the active code and a confirmed state. Without a deployment, each server is here."""
+    HANDING_OVER = auto()
+    """It is the last voter that serves, and stops. It stays the leader until another voter is confirmed."""
+    SWITCHING = auto()
+    """Its code has become active, and the entry with that code's versions has yet to come."""
+    STANDBY = auto()
+    """It has other code than the active one, and a confirmed state."""
+    UNCONFIRMED = auto()
+    """Its state may not be what the active code has made."""
+    EXCUSED = auto()
+    """It is unconfirmed, but its state may become the cluster's. See `Excuse`."""
+
+
+class May(NamedTuple):
+    """
+    What a server may do.
+
+    :ivar serve: give results to its clients.
+    :ivar append: as the leader, append commands and checks.
+    :ivar count_time: as the leader, let elapsed time pass, so that timers fire.
+    :ivar lead: be a successor, and stay the leader.
+    """
+
+    serve: bool
+    append: bool
+    count_time: bool
+    lead: bool
+
+
+MAY = {
+    Stage.SERVING: May(serve=True, append=True, count_time=True, lead=True),
+    Stage.HANDING_OVER: May(serve=False, append=True, count_time=False, lead=True),
+    Stage.SWITCHING: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.STANDBY: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
+    Stage.EXCUSED: May(serve=False, append=False, count_time=False, lead=True),
+}
+"""A server takes snapshots in each stage but the last two."""
+
+
+def stage_of(facts: Facts) -> Stage:
+    """Return where a server is."""
+    if facts.doubt:
+        return Stage.UNCONFIRMED if excuse_of(facts) is None else Stage.EXCUSED
+    if facts.is_foreign:
+        return Stage.STANDBY
+    if facts.awaits_versions:
+        return Stage.SWITCHING
+    return Stage.HANDING_OVER if facts.is_handing_over else Stage.SERVING
+
+
+# -- if no state is confirmed
+
+LIBRARY_WAIT_S = 300.0
+"""How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
+
+
+class Excuse(Enum):
+    """Why an unconfirmed state may become the cluster's. Only the first one keeps each acknowledged result."""
+
+    UNSERVED = auto()
+    """All members have stopped cleanly, and the entries in question came later. Nobody has seen their effect."""
+    SAME_SOURCE = auto()
+    """The source is unchanged. But libraries differ, or a replay has given another digest. Health then warns."""
+    ACCEPTED = auto()
+    """All else has failed, and the operator has set `accept_changed_code`."""
+
+
+def excuse_of(facts: Facts) -> Excuse | None:
+    """Return why this unconfirmed server's state may become the cluster's; None if it may not."""
+    # Not `knows_voters`. A new leader would stop being fit to lead, and the leadership would go back and forth.
+    if any(each.is_confirmed for each in facts.staying.values()):
+        return None
+    may_activate = not facts.is_foreign or has_majority(facts)
+    if may_activate and _is_unserved(facts):
+        return Excuse.UNSERVED
+    if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
+        return None
+    if facts.doubt is Doubt.DIGEST or (facts.doubt is Doubt.LIBRARIES and _may_drop_libraries(facts)):
+        return Excuse.SAME_SOURCE
+    return Excuse.ACCEPTED if may_activate and facts.may_accept else None
+
+
+def _is_unserved(facts: Facts) -> bool:
+    if any(each not in facts.others for each in facts.membership.members if each != facts.server_id):
+        return False
+    # A removed server may have served until its removal.
+    served = [facts.served_index, facts.membership_index]
+    served += [facts.last_index if each.serves else each.served_index for each in facts.others.values()]
+    return facts.doubt_index > max(served)
+
+
+def _may_drop_libraries(facts: Facts) -> bool:
+    return facts.are_all_up or facts.has_waited
+
+
+def may_replay(facts: Facts) -> bool:
+    """Return whether a child of this server may yet confirm its state."""
+    if facts.replay is Replay.LACKS_LIBRARIES:
+        return _may_drop_libraries(facts) and not any(each.may_replay for each in facts.voters.values())
+    return facts.replay is not Replay.NO
+
+
+def is_replay_expected(facts: Facts) -> bool:
+    """Return whether a child of any voter may yet confirm a state."""
+    return may_replay(facts) or any(each.may_replay for each in facts.voters.values())
+
+
+def is_replay_due(facts: Facts) -> bool:
+    """Return whether to start a child now. Each voter with a copy runs its own, so that none waits for a transfer."""
+    if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
+        return False
+    is_needed = not any(each.is_confirmed for each in facts.voters.values()) and excuse_of(facts) is None
+    return is_needed and facts.membership.is_voter(facts.server_id)
+
+
+# -- whose code
+
+
+def is_active(active: Activate | None, standing: Standing) -> bool:
+    """Return whether a server has the active code."""
+    return active is not None and active.is_of(standing.fingerprint, standing.libraries)
+
+
+def is_alike(facts: Facts, standing: Standing) -> bool:
+    """Return whether another server has this server's code."""
+    return standing.fingerprint == facts.fingerprint and (
+        not _counts_libraries(facts) or standing.libraries == facts.libraries
+    )
+
+
+def _counts_libraries(facts: Facts) -> bool:
+    return facts.active is not None and facts.active.libraries is not UNSET
+
+
+def _code_of(facts: Facts, fingerprint: str, libraries: Mapping[str, str] | None) -> tuple[str, object]:
+    return fingerprint, sorted((libraries or {}).items()) if _counts_libraries(facts) else None
+
+
+def majority(facts: Facts) -> list[str]:
+    """Return the voters whose code may become active; empty if no code may."""
+    codes = {name: _code_of(facts, each.fingerprint, each.libraries) for name, each in facts.staying.items()}
+    if not facts.is_leaving:
+        codes[facts.server_id] = _code_of(facts, facts.fingerprint, facts.libraries)
+    if found := _quorum_among(facts.membership, codes):
+        return found
+    # An unattended update may have given each host other libraries.
+    is_active_here = not facts.is_foreign or any(is_active(facts.active, each) for each in facts.staying.values())
+    if is_active_here or not _may_drop_libraries(facts):
+        return []
+    return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
+
+
+def has_majority(facts: Facts) -> bool:
+    """Return whether this server's code may become active."""
+    return facts.server_id in majority(facts)
+
+
+def _quorum_among(membership: Membership, codes: Mapping[str, object]) -> list[str]:
+    groups = ([name for name in sorted(codes) if codes[name] == code] for code in codes.values())
+    return next((group for group in groups if is_quorum(membership, group)), [])
+
+
+# -- the leader
+
+
+class Step(Enum):
+    """What a leader does next."""
+
+    NOTHING = auto()
+    PROTECT = auto()
+    """Record the code that serves: for the first time, or with what all members can compare by now."""
+    ACTIVATE = auto()
+    """Activate its code for the entries that follow."""
+    CLAIM = auto()
+    """Activate its code also for the entries that have left its state unconfirmed."""
+    GO_ON = auto()
+    """Count its state as confirmed, and warn that the past may have changed."""
+    ADD_VERSIONS = auto()
+    """Append the entry with the versions, which an earlier leader has lost."""
+    SHARE_STATE = auto()
+    """Send its snapshot to each unconfirmed server, so that one with the majority's code can lead."""
+
+
+def next_step(facts: Facts) -> Step:
+    """Return what this server has to do, if it leads."""
+    if facts.leader_id != facts.server_id or not facts.is_current:
+        return Step.NOTHING
+    stage = stage_of(facts)
+    if stage is Stage.SERVING:
+        return Step.PROTECT if _may_protect(facts) else Step.NOTHING
+    if facts.is_leaving or facts.is_quarantined or facts.is_paused:
+        return Step.NOTHING
+    if stage is Stage.SWITCHING:
+        return Step.ADD_VERSIONS
+    if stage is Stage.EXCUSED and facts.knows_voters:
+        return Step.GO_ON if excuse_of(facts) is Excuse.SAME_SOURCE else Step.CLAIM
+    if stage is Stage.STANDBY and facts.has_migrated:
+        return Step.ACTIVATE
+    if stage is not Stage.STANDBY or not facts.knows_voters or is_served(facts):
+        return Step.NOTHING
+    return Step.ACTIVATE if has_majority(facts) else Step.SHARE_STATE
+
+
+def _may_protect(facts: Facts) -> bool:
+    if facts.active is None:
+        # If each host had its own code, only one could ever serve.
+        return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
+    if facts.active.versions is UNSET:
+        return facts.level >= 5 and has_majority(facts)
+    return facts.active.libraries is UNSET and records_libraries(facts)
+
+
+def records_libraries(facts: Facts) -> bool:
+    """Return whether libraries count as code from this leader's next `Activate` on."""
+    if _counts_libraries(facts):
         return True
+    others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
+    own = facts.fingerprint, facts.libraries
+    return facts.level >= 5 and all(each and (each.fingerprint, each.libraries) == own for each in others)
 
-    # -- what this server may do
 
-    def note(self, raft: Raft) -> None:
-        """Call this after a change of the role, and see `is_busy`. Call it before any result goes to a client."""
-        if not self.is_enabled:
-            return
-        server, state = self._server, self._state
-        if state.is_trusted:
-            self._served_index = self.served_index
-            self._served_under = self._table.code
-        if isinstance(leader := raft.role, Leader) and raft.log.term(raft.applied_index) == raft.term:
-            self._lead(leader)
-        held, was_on_standby = server.holds_commands, server.is_on_standby
-        server.holds_commands = raft.role is not self._settled
-        raft.holds_time = server.holds_commands or server.may_owe_floor or self._is_handing_over
-        server.is_on_standby = not state.is_trusted or self._is_handing_over
-        server.is_unconfirmed = bool(state.doubt_index) and not self._may_keep_state(raft)
-        self.is_busy = server.is_on_standby or (server.holds_commands and isinstance(raft.role, Leader))
-        self._needs_snapshot |= not state.is_trusted
-        if server.is_on_standby and not was_on_standby:
-            self._end_reads(self.refusal(raft))
-        if held and not server.holds_commands:
-            server.arm_flush()
+# -- an unconfirmed follower
 
-    def is_starting(self, raft: Raft) -> bool:
-        """Return whether no leader can take commands yet, as far as this server knows."""
-        leader = self._others(raft).get(raft.leader_id or "")
-        if raft.leader_id == raft.server_id:
-            return self._server.holds_commands
-        return raft.leader_id is None or (leader is not None and not leader.serves)
 
-    def refusal(self, raft: Raft) -> Quarantined:
-        """Return what a server on standby tells its clients. It names the leader unless that one is on standby, too."""
-        leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
-        standing = self._others(raft).get(leader.leader_id or "")
-        if leader.leader_id != raft.server_id and (standing is None or standing.serves):
-            return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
-        if self._told[0] == "past_unconfirmed":
-            why = "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)"
-        return Quarantined(None, why=why)
+def is_served(facts: Facts) -> bool:
+    """Return whether another voter serves, and goes on serving."""
+    return any(each.serves for each in facts.staying.values())
 
-    def _may_keep_state(self, raft: Raft) -> bool:
-        """Return whether an unconfirmed state may become the cluster's, if no server has a confirmed one."""
-        if self._is_accepted:
-            return True
-        others = self._others(raft)
-        if len(others) < len({*raft.membership.members} - {raft.server_id}):
-            return False
-        # A removed server may have served until its removal.
-        served = [self._served_index, raft.memberships.index_at(raft.log.last_index)]
-        served += [raft.log.last_index if each.serves else each.served_index for each in others.values()]
-        return self._state.doubt_index > max(served)
 
-    @property
-    def _is_accepted(self) -> bool:
-        return self._server.settings.accept_changed_code == self._state.fingerprint
+def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
+    """
+    Return what this server needs from the leader. See `Standing.wants`.
 
-    def _others(self, raft: Raft) -> dict[str, Standing]:
-        """Return the standings of the other members that are up."""
-        oldest, members, link = self._clock.seconds() - FRESH_S, raft.membership.members, self._server.transport
-        return {
-            server_id: standing
-            for server_id, (at, standing) in sorted(self._peers.items())
-            if at > oldest and server_id in members and link.link_status(server_id) == "connected"
-        }
+    :param last: what the last check has said about its state.
+    :param was_compared: whether a check has compared it since it has caught up.
+    :param needs_snapshot: its log is due to be compacted, which only a confirmed server can do.
+    """
+    if not facts.doubt or facts.is_paused or facts.replay is Replay.RUNNING:
+        return ""
+    leader = facts.others.get(facts.leader_id or "")
+    is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
+    is_urgent = not facts.is_foreign or needs_snapshot or is_switch_near
+    if last is Result.DIFFERS:
+        return SNAPSHOT if is_urgent else ""
+    if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
+        return SNAPSHOT
+    return CHECK if is_urgent or not was_compared else ""
 
-    def _witnesses(self, raft: Raft) -> list[str]:
-        """Return the other members that are up, and have a confirmed state."""
-        return [server_id for server_id, each in self._others(raft).items() if each.is_confirmed]
 
-    # -- the leader
+# -- operators
 
-    def _lead(self, leader: Leader) -> None:
-        """Decide whether this leader may append commands. It has applied all entries of earlier leaders."""
-        state = self._state
-        if state.is_trusted:
-            self._settled = leader
-            if self._table.code is not None:
-                self._activating = None
-            elif self._activating is not leader and self._may_begin(leader):
-                self._activate(leader, first_index=1)
-        elif self._activating is not leader:
-            self._settled = None
-            if self._may_activate(leader):
-                self._activate(leader, state.doubt_index or leader.raft.log.last_index + 1)
 
-    def _may_begin(self, leader: Leader) -> bool:
-        """Return whether the first code may become active. If each host had its own, only one could ever serve."""
-        others, own = self._others(leader.raft), self._state.fingerprint
-        is_alike = all(each in others and others[each].fingerprint == own for each in self._up(leader))
-        return is_alike and self._upgrades.all_know(Level.V0_4)
+def failures_survived(membership: Membership, active: Activate, up: Mapping[str, Standing], most: int) -> int:
+    """
+    Return how many of these voters may fail, up to `most`, without an outage that lasts until one of them is back.
 
-    def _may_activate(self, leader: Leader) -> bool:
-        raft, state = leader.raft, self._state
-        if self.is_leaving or self._server.is_quarantined or self._replicas.holds_state:
-            return False
-        if self._has_migrated:
-            return True
-        others = self._others(raft)
-        voters = [others.get(each) for each in self._up(leader) if raft.membership.is_voter(each)]
-        if not state.doubt_index:
-            return all(each is not None and (each.is_leaving or not each.serves) for each in voters)
-        is_best = all(each is not None and (each.is_leaving or not each.is_confirmed) for each in voters)
-        return is_best and self._may_keep_state(raft)
+    :param up: the standings of the voters that are up. One of them serves.
+    """
+    for count in range(1, most + 1):
+        for failed in combinations(sorted(up), count):
+            if not _can_serve(membership, active, {name: up[name] for name in up if name not in failed}):
+                return count - 1
+    return most
 
-    @property
-    def _has_migrated(self) -> bool:
-        """Whether a migration has just replaced this server's code. It does so on all servers."""
-        return not self._state.doubt_index and self._served_under is not None and self._served_under is self._table.code
 
-    def _up(self, leader: Leader) -> list[str]:
-        members = leader.raft.membership.members
-        return [each for each in leader.progress if each in members and not self._server.is_down(leader, each)]
+def _can_serve(membership: Membership, active: Activate, up: Mapping[str, Standing]) -> bool:
+    if any(each.serves for each in up.values()):
+        return True
+    libraries = active.libraries is not UNSET
+    codes = {name: (each.fingerprint, libraries and each.libraries) for name, each in up.items()}
+    has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
+    return bool(has_code) and any(each.has_copy for each in up.values())
 
-    def _activate(self, leader: Leader, first_index: int) -> None:
-        if leader.reconfiguration.transfer_to is not None:
-            return
-        code = self._state.code
-        entry = Activate(self._state.fingerprint, code.modules if code else {}, first_index)
-        leader.append_unreserved(EntryKind.CHECK, encode(entry))
-        self._activating = leader
-        self._server.arm_flush()
 
-    def serving(self) -> Collection[str] | None:
-        """Return the servers that should lead most. See `Succession.preferred`."""
-        raft = self._server.raft
-        if raft is None or self._table.code is None or self._activating is raft.role:
-            return None
-        own = [raft.server_id] if self._state.is_trusted or self._has_migrated else []
-        return own + [server_id for server_id, each in self._others(raft).items() if each.serves]
-
-    def confirmed(self) -> Collection[str] | None:
-        """Return the servers that should lead if none of `serving` can."""
-        raft = self._server.raft
-        if raft is None or self._table.code is None:
-            return None
-        return self._witnesses(raft) + ([] if self._state.doubt_index else [raft.server_id])
-
-    def require_successor(self, raft: Raft, change: Change) -> None:
-        """:raises ChangeRefused: the change would take out the last voters with the active code."""
-        others = {name: each for name, each in self._others(raft).items() if raft.membership.is_voter(name)}
-        serving = [raft.server_id] * self._state.is_trusted + [name for name, each in others.items() if each.serves]
-        is_deploying = any(each.fingerprint != self._state.fingerprint for each in others.values())
-        if self._table.code and is_deploying and serving and {*serving} <= {*change.removed, *change.learners}:
-            raise ChangeRefused(texts.last_with_active_code(serving))
-
-    def hand_over(self) -> bool:
-        """
-        Prepare a stop. Call this again and again, until it returns True.
-
-        The last server with the active code stops taking commands, and lets another server confirm its state.
-        """
-        raft, now = self._server.live_raft(), self._clock.seconds()
-        if not self.is_leaving:
-            self.is_leaving, self._leaves_at = True, now + 2 * self._server.settings.heartbeat_rate / 1000
-        if raft is None or self._table.code is None:
-            return True
-        self._tell(raft)
-        voters = {
-            server_id: each
-            for server_id, each in self._others(raft).items()
-            if raft.membership.is_voter(server_id) and not each.is_leaving
-        }
-        is_deploying = any(each.fingerprint != self._state.fingerprint for each in voters.values())
-        if not is_deploying or not self._state.is_trusted:
-            return True
-        if not isinstance(leader := raft.role, Leader) or any(each.serves for each in voters.values()):
-            # Another server with the active code may get its signal a moment later. One of the two is the last then.
-            return now >= self._leaves_at
-        if not self._is_handing_over:
-            self._log.info("this is the last server with the active code; it lets the others confirm their states")
-            self._is_handing_over = True
-            self.note(raft)
-        if not self._replicas.check_at_once(raft):
-            return False
-        is_ready = any(each.is_confirmed and server_id in leader.successors() for server_id, each in voters.items())
-        is_alone = all(each.differs for each in voters.values())
-        if is_alone:
-            self._log.warn(texts.LAST_CONFIRMED_STATE)
-        return is_ready or is_alone
-
-    # -- each tick
-
-    def tick(self, raft: Raft) -> None:
-        """Call this after each tick."""
-        if not self.is_enabled:
-            return
-        self._note_proof()
-        self.note(raft)
-        self._tell(raft)
-        if self._table.code is not None:
-            self._upgrades.found(Level.V0_4)
-        if isinstance(raft.role, Leader) and self._state.is_trusted:
-            self._help_others(raft)
-        if self._needs_snapshot and self._state.is_trusted and not self._server.is_replaying:
-            # From then on, a restart meets no entry of the old code.
-            self._needs_snapshot = False
-            if self._state.changed_index:
-                self._snapshots.take().addErrback(lambda _: None)
-        self._announce(raft)
-
-    def _note_proof(self) -> None:
-        """Note whether this server is ready for a rollout to go on. A check that it has replayed doesn't show that."""
-        state, last = self._state, self._replicas.confirmation
-        if not state.doubt_index and last.result is Result.DIFFERS:
-            self._replicas.confirmation = last = Confirmation()
-        self._is_new &= not self._has_agreed
-        if last.result is Result.DIFFERS:
-            self._has_agreed = False
-        elif state.is_foreign and not self._server.is_replaying:
-            self._has_agreed |= not state.doubt_index or (
-                last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            )
-
-    def _wants(self, raft: Raft) -> str:
-        """Return what this server needs from the leader."""
-        state, last = self._state, self._replicas.confirmation
-        if not state.doubt_index or self._replicas.rebuild_index or self._replicas.holds_state:
-            return ""
-        leader = self._others(raft).get(raft.leader_id or "")
-        is_urgent = not state.is_foreign or self._snapshots.is_due or (leader is not None and leader.is_leaving)
-        if last.result is Result.DIFFERS:
-            return "" if self._differs else "snapshot"
-        if is_urgent and last.result in (Result.INCOMPARABLE, Result.FAILED):
-            return "snapshot"
-        return "check" if is_urgent or not self._has_agreed else ""
-
-    @property
-    def _differs(self) -> bool:
-        """See `Standing`. If this server's code is active, the entries were an earlier code's, and a snapshot helps."""
-        state = self._state
-        if not state.doubt_index or self._replicas.confirmation.result is not Result.DIFFERS:
-            return False
-        # A new member has replayed calls from before the deployment. A full log would soon cost this server's vote.
-        needs_snapshot = self._is_new or self._snapshots.limit.is_reached
-        return state.is_foreign and not (needs_snapshot or self._is_accepted or self._replicas.rebuild_index)
-
-    def _help_others(self, raft: Raft) -> None:
-        wishes = {server_id: each.wants for server_id, each in self._others(raft).items()}
-        if "check" in wishes.values():
-            self._replicas.hurry()
-        if needy := [server_id for server_id, wants in wishes.items() if wants == "snapshot"]:
-            self._replicas.send_state(raft, needy)
-
-    def _tell(self, raft: Raft) -> None:
-        server, state, now = self._server, self._state, self._clock.seconds()
-        is_confirmed = not (state.doubt_index or server.is_quarantined)
-        serves = is_confirmed and state.is_trusted
-        served_index = 0 if serves else self.served_index
-        standing = Standing(
-            state.fingerprint, serves, is_confirmed, self.is_leaving, served_index, self._wants(raft), self._differs
-        )
-        known = server.transport.identities()
-        peers = [each for each in raft.membership.members if each in known and known[each].level >= Level.V0_4]
-        peers = [each for each in peers if each != raft.server_id and server.transport.link_status(each) == "connected"]
-        if (standing, peers, raft.term) == self._sent[1] and now < self._sent[0] + REPEAT_S:
-            return
-        self._sent = now, (standing, peers, raft.term)
-        for server_id in peers:
-            server.transport.send(server_id, Report(STANDING + encode(standing)))
-        server.transport.flush()
-
-    # -- operators
-
-    def fingerprints(self, raft: Raft) -> dict[str, str]:
-        """Return the fingerprint of this server's code, and of each other member that is up."""
-        others = {server_id: each.fingerprint for server_id, each in self._others(raft).items()}
-        return {**others, raft.server_id: self._state.fingerprint} if self.is_enabled else {}
-
-    def reasons(self) -> Iterator[Reason]:
-        """See `RaftNode.checks`."""
-        raft, state, active = self._server.live_raft(), self._state, self._table.code
-        if raft is None or not self.is_enabled or self._server.is_replaying or raft.leader_id is None:
-            return
-        if active is None:
-            if odd := [each for each, one in self._others(raft).items() if one.fingerprint != state.fingerprint]:
-                yield Reason("changed_code", texts.never_alike(odd), grace_s=USUAL_ROLLOUT_S)
-        elif not state.is_trusted and not self._has_migrated:
-            yield self._why_on_standby(raft, active)
-        if state.additions is not None and state.additions.early_write:
-            yield Reason("early_write", state.additions.early_write)
-
-    def _why_on_standby(self, raft: Raft, active: Activate) -> Reason:
-        state, last = self._state, self._replicas.confirmation
-        changes = texts.changes(state.code, active)
-        parts = last.parts if last.result is Result.DIFFERS else ()
-        if self._server.is_unconfirmed and not self._replicas.holds_state and not self._witnesses(raft):
-            missing = sorted({*raft.membership.members} - {raft.server_id, *self._others(raft)})
-            sentence = texts.refusal(changes, parts, state.fingerprint, missing)
-            return Reason("past_unconfirmed", sentence, is_out=True)
-        if self._differs:
-            sentence = texts.difference(changes, parts, raft.server_id, state.fingerprint)
-            return Reason("code_differs", sentence, is_out=True)
-        if self.is_proven:
-            return Reason("changed_code", texts.standby(changes), grace_s=USUAL_ROLLOUT_S)
-        return Reason("confirming", texts.confirming(changes), is_out=True)
-
-    def _announce(self, raft: Raft) -> None:
-        """Log what an operator should know. A single server that can't serve stops, since nobody can help it."""
-        server, active, now = self._server, self._table.code, self._clock.seconds()
-        if self._state.is_trusted and active is not self._announced and not server.is_replaying:
-            if active is not None and self._told[0]:
-                self._log.info("this server's code {code} is active", code=active.fingerprint)
-            self._announced, self._told = active, ("", now, False)
-        # The machine logs an early write itself.
-        reasons = (each for each in self.reasons() if each.code != "early_write")
-        reason = next(reasons, None) if not self._state.is_trusted and server.phase is Phase.RUNNING else None
-        if reason is None:
-            return
-        if reason.code == "past_unconfirmed" and len(raft.membership.members) == 1:
-            raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
-        if reason.code != self._told[0]:
-            self._told = reason.code, now, False
-        # When all servers start, the one with the newest snapshot may come last.
-        wait_s = USUAL_WAIT_S if reason.code in ("past_unconfirmed", "confirming") else 0.0
-        if not self._told[2] and now >= self._told[1] + wait_s:
-            self._told = reason.code, now, True
-            say = self._log.error if reason.code in ("past_unconfirmed", "code_differs") else self._log.info
-            say("{sentence}", sentence=reason.sentence)
+def serving(standings: Iterable[tuple[str, Standing]]) -> list[str]:
+    """Return the servers that serve."""
+    return sorted(name for name, each in standings if each.serves)

@@ -2,48 +2,192 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec import UNSET
 
 from txraft.fingerprint import Code
+from txraft.node.deployments import rules
+from txraft.node.deployments.rules import Facts, Replay
+from txraft.node.diagnosis.reason import Reason
+from txraft.node.state import Doubt
 from txraft.sessions.comparisons import Activate
 
-_MAX_MODULES = 5
+USUAL_ROLLOUT_S = 600.0
+"""A cluster that runs different code for longer than this isn't "Healthy"."""
+
+_MAX_NAMES = 5
 _PAGE = "See docs/deploy.md."
+
+FOR_CLIENTS = {
+    "past_unconfirmed": "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)",
+    "no_common_code": "no majority of the servers has the same code (`raftctl health` says what to do)",
+}
+"""Why nobody serves, by the code of the reason."""
 
 LAST_CONFIRMED_STATE = (
     "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
     "back. Keep its data, and start it with the old code or the new one"
 )
 
+OTHER_LIBRARIES = "No server had the active versions of the libraries, so this one has replayed commands with its own."
+
+
+class Found(NamedTuple):
+    """
+    What a server that doesn't serve knows beyond its `Facts`.
+
+    :ivar changes: see `changes`.
+    :ivar parts: in which its state has differed at the last check.
+    :ivar differs: see `Standing`.
+    :ivar is_proven: see `Deployments`.
+    :ivar why_no_copy: see `Replays`, like `why_no_replay` for its `problem`.
+    """
+
+    changes: str
+    parts: Sequence[str]
+    differs: bool
+    is_proven: bool
+    why_no_copy: str | None
+    why_no_replay: str
+
+
+def reason_of(facts: Facts, found: Found) -> Reason:
+    """Return why a server doesn't serve, and what to do."""
+    if found.is_proven:
+        code = "standby_differs" if found.differs else "changed_code"
+        return Reason(code, _standby(found), grace_s=USUAL_ROLLOUT_S)
+    voters = facts.voters.values()
+    if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
+        if reason := _outage(facts, found):
+            return reason
+    elif found.differs and found.why_no_copy:
+        return Reason("code_differs", _difference(facts, found), is_out=True)
+    return Reason("confirming", _confirming(facts, found), is_out=True)
+
+
+def _outage(facts: Facts, found: Found) -> Reason | None:
+    """Return why no server will serve without help; None if one soon will."""
+    has_code = not facts.is_foreign or any(rules.is_active(facts.active, each) for each in facts.voters.values())
+    if not has_code and not rules.majority(facts):
+        return Reason("no_common_code", _no_majority(facts), is_out=True)
+    if not facts.doubt or any(each.is_confirmed for each in facts.voters.values()):
+        return None
+    if rules.is_replay_expected(facts) or rules.excuse_of(facts):
+        return None
+    if facts.doubt is Doubt.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
+        return Reason("past_unconfirmed", _awaiting_libraries(facts, found), is_out=True)
+    return Reason("past_unconfirmed", _refusal(facts, found), is_out=True)
+
 
 def changes(own: Code | None, active: Activate) -> str:
-    """Return the names of this server's modules that the active code lacks, in parentheses; empty if there are none."""
+    """Return the modules and libraries in which code differs from the active one, in parentheses; else empty."""
     known = {*active.modules.values()}
     names = [name for name, digest in own.modules.items() if digest not in known] if own else []
-    more = f" and {len(names) - _MAX_MODULES} more" if len(names) > _MAX_MODULES else ""
-    return f" (in {', '.join(names[:_MAX_MODULES])}{more})" if names else ""
+    if own is not None and active.libraries is not UNSET:
+        names += _other_libraries(own.libraries, active.libraries)
+    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return f" (in {', '.join(names[:_MAX_NAMES])}{more})" if names else ""
 
 
-def standby(where: str) -> str:
+def _other_libraries(own: Mapping[str, str], others: Mapping[str, str]) -> Iterator[str]:
+    for name in sorted({*own, *others}):
+        if own.get(name) != others.get(name):
+            instead = f" instead of {others[name]}" if name in own and name in others else ""
+            yield f"{name} {own.get(name, 'missing')}{instead}"
+
+
+def _standby(found: Found) -> str:
+    differs = (
+        f" It computes another state, in {', '.join(found.parts)}. No client sees that: this server takes the active "
+        "code's state when the last old server stops."
+    )
     return (
-        f"This server's code differs from the active code{where}, so it sends its clients to the leader. Finish the "
-        "deployment on the other servers, or undo it here."
+        f"This server's code differs from the active code{found.changes}, so another server answers its clients."
+        f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here."
     )
 
 
-def confirming(where: str) -> str:
+def _confirming(facts: Facts, found: Found) -> str:
+    if facts.doubt is Doubt.DIGEST:
+        return f"{_other_state(found.parts)} It gives clients no results until it has another server's state."
+    if facts.replay is Replay.RUNNING and not rules.is_served(facts):
+        return (
+            f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
+            "its log with its copy of the old code. Commands wait until then."
+        )
     return (
-        f"The code has changed{where}. This server gives clients no results until another server has confirmed its "
-        "state, or its code is active."
+        f"The code has changed{found.changes}. This server gives clients no results until its state is confirmed, and "
+        "its code is active."
     )
 
 
-def difference(where: str, parts: Sequence[str], server_id: str, fingerprint: str) -> str:
+def _difference(facts: Facts, found: Found) -> str:
     return (
-        f"This server's changed code{where} gives another state than the active code, in {', '.join(parts)}. No client "
-        "has seen that state. Stop the deployment, and start the old code here; after a crash, it is enough to start "
-        "it once and stop it. If calls meet the change, guard it with `self.version`, or write a migration. To take "
-        f"the others' state and go on, run `raftctl rebuild {server_id}`, or start with {_flag(fingerprint)}. {_PAGE}"
+        f"This server's changed code{found.changes} gives another state than the active code, in "
+        f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
+        f"because {found.why_no_copy}. Start the old code here once, and then the new code. Or run "
+        f"`raftctl rebuild {facts.server_id}` to take the others' state, and go on. {_PAGE}"
+    )
+
+
+def _down(facts: Facts) -> list[str]:
+    return sorted({*facts.membership.members} - {facts.server_id, *facts.others})
+
+
+def _no_majority(facts: Facts) -> str:
+    codes = {name: each.fingerprint for name, each in facts.voters.items()} | {facts.server_id: facts.fingerprint}
+    down = ", ".join(filter(facts.membership.is_voter, _down(facts)))
+    if len({*codes.values()}) == 1:
+        wait = f"or {rules.LIBRARY_WAIT_S / 60:g} minutes have passed"
+        return f"The servers have different libraries, so nothing is served until {down} is back, {wait}. {_PAGE}"
+    listed = ", ".join(f"{name} has {code}" for name, code in sorted(codes.items()))
+    advice = f"Start {down}, or deploy" if down else "Deploy"
+    return (
+        f"No running voter has the active code, and no majority has the same code ({listed}), so nothing is served. "
+        f"{advice} the same code on a majority of the voters. {_PAGE}"
+    )
+
+
+def _awaiting_libraries(facts: Facts, found: Found) -> str:
+    return (
+        f"The libraries have changed{found.changes}, and no running server has a confirmed state, so nothing is "
+        f"served. Start {', '.join(_down(facts)) or 'a server'} with the old libraries. After "
+        f"{rules.LIBRARY_WAIT_S / 60:g} minutes, the cluster goes on without them, which can change acknowledged "
+        f"results. {_PAGE}"
+    )
+
+
+def _refusal(facts: Facts, found: Found) -> str:
+    result = f"The result differs in {', '.join(found.parts)}" if found.parts else "Nothing confirms the result"
+    replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
+    others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
+    flag = f'`--set accept_changed_code={facts.fingerprint}` (embedded: `accept_changed_code="{facts.fingerprint}"`)'
+    return (
+        f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
+        f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, and stop "
+        "it with Ctrl-C or SIGTERM when it serves. Then start the new code. To keep what the new code computes, "
+        f"although that can change acknowledged results, restart with {flag}. {_PAGE}"
+    )
+
+
+def _other_state(parts: Sequence[str]) -> str:
+    where = f", in {', '.join(parts)}" if parts else ""
+    return f"This server's replay of its log has given another state than before its restart{where}."
+
+
+def other_digest(parts: Sequence[str]) -> str:
+    """Return a cause for `changed_past`."""
+    return (
+        f"{_other_state(parts)} A command may read the environment, a file or a clock. No other server had the state."
+    )
+
+
+def changed_past(cause: str) -> str:
+    return (
+        f"The past may have changed: acknowledged results may be different now. {cause} Check the data. This warning "
+        f"ends when you restart this server. {_PAGE}"
     )
 
 
@@ -54,17 +198,6 @@ def last_with_active_code(server_ids: Sequence[str]) -> str:
     )
 
 
-def refusal(where: str, parts: Sequence[str], fingerprint: str, missing: Sequence[str]) -> str:
-    found = f"The result differs in {', '.join(parts)}" if parts else "Nothing confirms the result"
-    others = f"If {', '.join(missing)} has stopped cleanly, starting it is enough. " if missing else ""
-    return (
-        f"The code has changed{where}, and had to apply commands that the old code may have acknowledged. {found}, so "
-        f"this server serves nothing. No data is lost. {others}Start the old code once, and stop it with Ctrl-C or "
-        f"SIGTERM when it serves. Then start the new code. To keep what the new code computes, although that can "
-        f"change acknowledged results, start with {_flag(fingerprint)}. {_PAGE}"
-    )
-
-
 def never_alike(server_ids: Sequence[str]) -> str:
     return (
         f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
@@ -72,5 +205,13 @@ def never_alike(server_ids: Sequence[str]) -> str:
     )
 
 
-def _flag(fingerprint: str) -> str:
-    return f'`--set accept_changed_code={fingerprint}` (embedded: the argument `accept_changed_code="{fingerprint}"`)'
+def libraries_never_alike(facts: Facts) -> str:
+    """Return a line for the log if a member has this server's source, but other libraries; else empty."""
+    for name, each in facts.others.items():
+        if each.fingerprint == facts.fingerprint and each.libraries not in (None, facts.libraries):
+            return (
+                f"{name} has other libraries than this server: "
+                f"{', '.join(_other_libraries(each.libraries or {}, facts.libraries))}. An update of a library counts "
+                "as a deployment only after all members have had the same versions"
+            )
+    return ""

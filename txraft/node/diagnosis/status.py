@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import attrs
 
@@ -53,6 +54,7 @@ class MemberStatus:
     :ivar fingerprint: that of the code with which it applies entries. Empty if it is down or runs an earlier release,
         and for txraft's own machines. Until a migration has switched the class, that is the old class's code.
     :ivar has_active_code: None if its fingerprint or the active one isn't known.
+    :ivar code_differs: its changed code has computed another state than the active code. No client sees that state.
     """
 
     server_id: str
@@ -68,6 +70,15 @@ class MemberStatus:
     machine_version: str = ""
     fingerprint: str = ""
     has_active_code: bool | None = None
+    code_differs: bool = False
+
+
+class MemberCode(NamedTuple):
+    """The last fields of a `MemberStatus`."""
+
+    fingerprint: str = ""
+    has_active_code: bool | None = None
+    code_differs: bool = False
 
 
 @attrs.frozen
@@ -160,7 +171,7 @@ class Inspector:
     snapshots: SnapshotKeeper
     replicas: Replicas
     upgrades: Upgrades
-    fingerprints: Callable[[Raft], Mapping[str, str]]
+    codes: Callable[[Raft], Mapping[str, MemberCode]]
     belonging: Belonging | None = None
     checks: list[Check] = attrs.field(factory=list)
 
@@ -176,7 +187,7 @@ class Inspector:
             ), reasons
         is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
         leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
-        machine, fingerprints = self.machine(), self.fingerprints(raft)
+        machine, codes = self.machine(), self.codes(raft)
         return NodeStatus(
             server_id=server_id,
             cluster_id=server.identity.cluster_id,
@@ -191,7 +202,7 @@ class Inspector:
             applied_index=raft.applied_index,
             sessions=len(self.sessions),
             members=tuple(
-                _member(server, raft, each, fingerprints.get(each, ""), machine) for each in raft.membership.members
+                _member(server, raft, each, codes.get(each, MemberCode())) for each in raft.membership.members
             ),
             catching_up=tuple(_catching_up(raft, leader)) if leader else (),
             transfer_to=leader.reconfiguration.transfer_to if leader else None,
@@ -251,7 +262,7 @@ def _role(server: LocalServer, raft: Raft) -> str:
     return raft.role.name if raft.server_id in raft.membership.members else "removed"
 
 
-def _member(server: LocalServer, raft: Raft, server_id: str, fingerprint: str, active: MachineStatus) -> MemberStatus:
+def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -> MemberStatus:
     is_own, transport = server_id == raft.server_id, server.transport
     served = server.addresses if is_own else transport.addresses(server_id)
     met = server.identity if is_own else transport.identities().get(server_id)
@@ -274,8 +285,7 @@ def _member(server: LocalServer, raft: Raft, server_id: str, fingerprint: str, a
         silent_s=silent_s,
         version=__version__ if is_own else (met.version or met.level.release) if met else "",
         machine_version=met.machine.partition("/")[2] if met else "",
-        fingerprint=fingerprint,
-        has_active_code=fingerprint == active.fingerprint if fingerprint and active.fingerprint else None,
+        **code._asdict(),
     )
 
 

@@ -5,12 +5,13 @@ The leader decides when to check. Each member digests its state at the check, an
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
 
 A server with an unconfirmed state pauses at the check, and reports its digest only if another one confirms it. See
-`txraft.node.replicas.confirmation`.
+`txraft.node.replicas.confirmation`. A server with the user's code also pauses where its log has its own last digest,
+since a command that reads the environment may give another result in a replay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import attrs
@@ -27,13 +28,21 @@ from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.reason import Reason
 from txraft.node.local_server import LocalServer
 from txraft.node.peer_versions import Upgrades
-from txraft.node.replicas.confirmation import NO_DIGEST, Confirmation, Result, confirm, is_worth_a_digest, unapplied
+from txraft.node.replicas.confirmation import (
+    NO_DIGEST,
+    Confirmation,
+    Result,
+    confirm,
+    is_worth_a_digest,
+    last_own_digest,
+    unapplied,
+)
 from txraft.node.replicas.digests import Digest, Digester
 from txraft.node.replicas.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.replicas.status import ComparisonStatus, alarm_of, describe_findings
 from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State
+from txraft.node.state import Doubt, State
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
 
@@ -63,6 +72,7 @@ class Replicas:
 
     :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
     :ivar witnesses: returns the other members that are up, and have a confirmed state.
+    :ivar on_difference: called when a check has left this server's state unconfirmed.
     """
 
     _log = Logger()
@@ -89,8 +99,10 @@ class Replicas:
         snapshots.is_rebuilding = lambda: bool(self.rebuild_index)
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
+        self.on_difference: Callable[[Raft], None] = lambda raft: None
         self._confirming: Confirmation | None = None
         self._has_checked_at_once = False
+        self._shared: Mapping[str, int] = {}
         snapshots.receiver.is_wanted, snapshots.receiver.before_receiving = self.wants, self.before_receiving
         self._report: Report | None = None
         self._digesting: Deferred[Any] | None = None
@@ -108,6 +120,11 @@ class Replicas:
     def is_quarantined(self) -> bool:
         """See `LocalServer`."""
         return self._server.is_quarantined
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether this server's state may not be what the active code has made."""
+        return bool(self._state.doubt)
 
     @property
     def _findings(self) -> Findings | None:
@@ -132,7 +149,8 @@ class Replicas:
 
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
-        return 0 < self.rebuild_index <= offer.meta.last_index
+        index = offer.meta.last_index
+        return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
         """Keep a state that differs, or that the operator has given up, before a snapshot replaces it."""
@@ -160,14 +178,17 @@ class Replicas:
         self._note_quarantine(raft)
         # The digests of a cluster that this one was recovered from can still confirm a replay.
         findings = self._table.last if self._state.doubt_index else self._findings
-        if findings is not None and findings.current.at.index >= run.first_index:
+        if findings is not None and (index := findings.current.at.index) >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
-            if not self.rebuild_index and self._needs_digest(raft, findings):
-                if self._state.doubt_index:
-                    self._confirming = Confirmation(findings.current.at.index, is_live=not self._server.is_replaying)
-                self._digest(raft, findings.current.at.index)
+            is_replayed = index == self._state.unchecked_index and self._table.code is not None
+            if not self.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
+                if is_replayed or self._state.doubt_index:
+                    self._confirming = Confirmation(index, is_live=not self._server.is_replaying)
+                self._digest(raft, index)
                 self._confirm(raft)
+        if self._confirming is None and run.last_index >= self._state.unchecked_index:
+            self._state.unchecked_index = 0
         self._look_at = 0.0
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
@@ -184,11 +205,20 @@ class Replicas:
             return
         # A leader that holds commands also holds the reports that it would wait for.
         is_waiting = self._clock.seconds() < self._checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
-        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting)
+        state = self._state
+        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting and bool(state.doubt))
         if found is None:
             return
-        self.confirmation, self._confirming = attrs.evolve(found, is_live=begun.is_live), None
+        self._confirming = None
         self._server.arm_flush()
+        if own.index >= state.unchecked_index:
+            state.unchecked_index = 0
+        if found.result is Result.DIFFERS:
+            state.suspect(own.index, Doubt.DIGEST)
+            self.on_difference(raft)
+        if not state.doubt:
+            return
+        self.confirmation = attrs.evolve(found, is_live=begun.is_live)
         if found.result is Result.EQUAL:
             self._state.confirm()
             if self._snapshots.is_due:
@@ -265,11 +295,13 @@ class Replicas:
             return
         self._look_at = now + LOOK_S
         findings, leader = self._findings, raft.role if isinstance(raft.role, Leader) else None
-        if findings is None and self.digester.machine is None:
+        if findings is None and self.digester.machine is None and self._table.code is None:
             return
         self._note_quarantine(raft)
         self._note_staleness(raft, now)
-        if findings is not None:
+        if findings is None:
+            self._sender.advance(leader, self._shared)
+        else:
             self._report_if_due(raft, findings)
             self._log_alarms(raft)
             self._advance_rebuilds(raft, findings, leader)
@@ -382,10 +414,10 @@ class Replicas:
 
     def _advance_rebuilds(self, raft: Raft, findings: Findings, leader: Leader | None) -> None:
         if (index := self.rebuild_index) and _is_up_to_date(raft):
-            self._rebuilder.advance(raft, index)
+            self._rebuilder.advance(raft, index, lambda: True)
         # A leader that no majority has confirmed could spread a wrong state.
         is_source = (raft.server_id in findings.sources or not findings.has_difference) and not self.is_quarantined
-        self._sender.advance(leader if is_source else None, _rebuilds(findings))
+        self._sender.advance(leader if is_source else None, {**self._shared, **_rebuilds(findings)})
 
     def _log_alarms(self, raft: Raft) -> None:
         findings = self._findings
@@ -405,6 +437,27 @@ class Replicas:
 
     # -- deployments
 
+    def check_replay(self, raft: Raft) -> None:
+        """At the start, plan to compare the replay with this server's last digest in the log."""
+        own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
+        self._state.unchecked_index = own.index if own is not None else 0
+
+    def keep_state(self) -> None:
+        """Count this server's unconfirmed state as confirmed, and have it compared again."""
+        self._state.confirm()
+        self.restored()
+
+    def share(self, wanted: Mapping[str, int]) -> None:
+        """As the leader, send each of these unconfirmed servers a snapshot that includes the entry at its index."""
+        if wanted.keys() - self._shared.keys():
+            self._look_at = 0.0
+        self._shared = wanted
+
+    def restore_confirmed(self, raft: Raft) -> None:
+        """Replace this server's unconfirmed state by its newest snapshot, which the leader or a child has made."""
+        if not self.rebuild_index:
+            self._rebuilder.advance(raft, self._state.doubt_index, lambda: bool(self._state.doubt))
+
     def hurry(self) -> None:
         """As the leader, check soon, whatever that costs: a server needs that to confirm its state."""
         self._hurried_until = self._clock.seconds() + LOOK_S
@@ -421,7 +474,7 @@ class Replicas:
         return False
 
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
-        """As the leader, rebuild servers whose states can't be confirmed."""
+        """As the leader, rebuild unconfirmed servers of release 0.4, which take a snapshot in no other way."""
         findings = self._findings
         if findings is None:
             self.hurry()

@@ -101,10 +101,21 @@ def awaits_other_code(raft: Raft, fingerprint: str, changed_index: int) -> bool:
     return any(each.first_index <= changed_index and each.fingerprint != fingerprint for each in activations)
 
 
+def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
+    """Return this server's last report with a digest, on a check between these entries, both included."""
+    reports = (entry for _, entry in _checks_from(raft, first_index) if isinstance(entry, Report))
+    own = [each for each in reports if each.server_id == raft.server_id and first_index <= each.index <= last_index]
+    return next((each for each in reversed(own) if not each.problem), None)
+
+
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
     """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
+    return _checks_from(raft, raft.applied_index + 1)
+
+
+def _checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
     log = raft.log
-    for first_index in range(raft.applied_index + 1, log.last_index + 1, _SCANNED_ENTRIES):
+    for first_index in range(index, log.last_index + 1, _SCANNED_ENTRIES):
         for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
             if run.kind is EntryKind.CHECK:
                 yield from enumerate(map(decode, run.commands), run.first_index)

@@ -112,7 +112,7 @@ class Digester:
         for number, (name, data) in enumerate(parts):
             shown = name[:_MAX_NAME_CHARACTERS] if number < MAX_PARTS else "other parts"
             hashes.setdefault(shown, hashlib.blake2b(digest_size=16)).update(hashlib.blake2b(data).digest())
-        digests, additions = {name: each.digest() for name, each in hashes.items()}, self._state.additions
+        digests, additions = {name: each.digest() for name, each in hashes.items()}, self._state.extras.txraft_additions
         return Digest(digests, int((self.cpu_s() - began) * 1000), additions is not None and additions.fills_fields)
 
 

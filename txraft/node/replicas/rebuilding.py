@@ -10,11 +10,13 @@ The server keeps its log, its term and its vote, so it counts for the quorum all
 4. It restores that snapshot, and applies the later entries again.
 
 Each step follows from the table and the disk. So it goes on after a restart of either server.
+
+An unconfirmed server needs no entry and saves nothing: it takes no snapshots anyway, and no client has seen its state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import attrs
@@ -108,14 +110,14 @@ class Rebuilder:
         self.problem, self._retry_at = str(error), self._clock.seconds() + RETRY_S
         _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
 
-    def advance(self, raft: Raft, index: int) -> None:
-        """Restore the snapshot for the rebuild at `index`, if it has arrived."""
+    def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
+        """Restore a snapshot that includes the entry at `index`, if one has arrived, and is needed when it is read."""
         newest = next(iter(self._store.kept()), None)
         if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
             return
         if index <= newest.meta.last_index <= min(raft.commit_index, raft.log.durable_index):
             self._is_restoring = True
-            Deferred.fromCoroutine(self._restore(newest)).addBoth(self._ended)
+            Deferred.fromCoroutine(self._restore(newest, is_needed)).addBoth(self._ended)
 
     def _ended(self, failure: Failure | None) -> None:
         self._is_restoring, self.problem = False, ""
@@ -124,7 +126,7 @@ class Rebuilder:
         elif failure is not None:
             self._server.on_failure(failure)
 
-    async def _restore(self, snapshot: Snapshot) -> None:
+    async def _restore(self, snapshot: Snapshot, is_needed: Callable[[], bool]) -> None:
         try:
             restore = await prepare(self._store, self._state, snapshot)
         except StorageError:
@@ -133,11 +135,11 @@ class Rebuilder:
             raise
         raft, index = self._server.live_raft(), snapshot.meta.last_index
         # A newer snapshot may have come meanwhile.
-        if raft is not None and index > self._state.origin and index >= raft.log.base_index:
+        if raft is not None and index > self._state.origin and index >= raft.log.base_index and is_needed():
             raft.rewind(index)
             self._keeper.become(restore)
             self._server.arm_flush()
-            _log.info("the state was rebuilt from the leader's snapshot at entry {index}", index=index)
+            _log.info("the state was rebuilt from the snapshot at entry {index}", index=index)
 
     def stop(self) -> None:
         """End the child process that saves the old state, if there is one."""
@@ -168,7 +170,7 @@ class RebuildSender:
         """
         Send to these servers, and stop sending to any other.
 
-        :param rebuilds: the index of the `Rebuild` entry, by server id.
+        :param rebuilds: the index of an entry that the snapshot must include, by server id.
         """
         wanted = {
             server_id: index for server_id, index in rebuilds.items() if leader and can_take(leader, server_id, index)

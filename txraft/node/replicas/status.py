@@ -29,8 +29,8 @@ class ComparisonStatus:
     :ivar quarantined: those of them that give clients no results, since a majority or the operator chose another state.
         If it is empty although states differ, no majority agrees, and all servers go on serving.
     :ivar rebuilding: those of them that wait for a snapshot, after `raftctl rebuild`.
-    :ivar with_changed_code: those of them whose state differs because their code isn't the active one. They give
-        clients no results either, and say themselves what to do.
+    :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
+        that state, so they count as unchecked.
     :ivar unchecked: the members that weren't compared.
     :ivar parts: the parts of the state that differ, such as attributes of a typed machine.
     :ivar why_unchecked: why not all members were compared; empty if all were.
@@ -71,22 +71,22 @@ def describe_findings(
     if len(equal) < min(2, len(members)):
         equal = []
     changed = {server_id: parts for server_id, parts in findings.changed.items() if server_id in members}
-    unchecked = [server_id for server_id in members if server_id not in (*equal, *alarms, *changed)]
+    unchecked = [server_id for server_id in members if server_id not in (*equal, *alarms)]
     causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
     agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
     return ComparisonStatus(
-        result=DIFFERS if alarms or changed else NOT_CHECKED if unchecked or why_outdated else EQUAL,
+        result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_outdated else EQUAL,
         index=shown.at.index,
         age_s=max(0, time_ms - shown.at.time_ms) / 1000,
         agreed_index=agreed.index,
         agreed_time_ms=agreed.time_ms,
         equal=tuple(equal),
-        differing=(*alarms, *changed),
+        differing=tuple(alarms),
         with_changed_code=tuple(changed),
         quarantined=tuple(server_id for server_id, alarm in alarms.items() if alarm.is_quarantined),
         rebuilding=tuple(server_id for server_id, alarm in alarms.items() if alarm.rebuild_index),
         unchecked=tuple(unchecked),
-        parts=tuple(sorted({*chain(*(alarm.parts for alarm in alarms.values()), *changed.values())})),
+        parts=tuple(sorted({*chain(*(alarm.parts for alarm in alarms.values()))})),
         why_unchecked=why_outdated or "; ".join(causes) or ("no other server has reported" if unchecked else ""),
     )
 
@@ -118,8 +118,7 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
         f"{agreed} Correct the cause, then run `raftctl rebuild {server_id}`."
         for server_id in status.quarantined
     ]
-    explained = {*status.quarantined, *status.with_changed_code}
-    if disputed := [server_id for server_id in status.differing if server_id not in explained]:
+    if disputed := [server_id for server_id in status.differing if server_id not in status.quarantined]:
         sentences.append(
             f"The state differs between servers{where}, and no majority agrees with {', '.join(disputed)}. Clients get "
             f"different results. {agreed} Choose the state to keep before you restart a server, since a restart can "

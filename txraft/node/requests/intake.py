@@ -20,7 +20,7 @@ from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import DiskFull, Overloaded, Refusal
-from txraft.node.deployments.rules import Deployments
+from txraft.node.deployments.rollout import Deployments
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer

@@ -21,7 +21,7 @@ from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
-from txraft.interfaces import IPreparedRestore, IVersionedMachine
+from txraft.interfaces import IPreparedRestore
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.confirmation import awaits_other_code
 from txraft.node.snapshots.forking import IForker
@@ -249,16 +249,17 @@ class SnapshotKeeper:
         assert raft is not None
         if state.doubt_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
+        if state.unchecked_index:
+            raise SnapshotRefused("this server has yet to compare its replay with its earlier digest")
 
-    def describe(self) -> SnapshotMeta:
-        """Return what a snapshot of the present state stands for."""
+    def describe(self, index: int = 0) -> SnapshotMeta:
+        """Return what a snapshot of the present state stands for, or one that ends at an earlier `index`."""
         raft = self._server.live_raft()
         if raft is None:
             raise SnapshotRefused("this server is not running")
         # The key-value store has no active code, so its own version shows the level.
-        of_machine = getattr(IVersionedMachine(self._state.machine, None), "txraft_level", 0)
-        level = Level(max(self._server.found_level, of_machine))
-        return dataclasses.replace(raft.snapshot_meta(), machine=self._server.identity.machine, level=level)
+        level = Level(max(self._server.found_level, self._state.extras.txraft_level))
+        return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
         """Called even if nothing was applied: a failed attempt becomes due again after some time."""

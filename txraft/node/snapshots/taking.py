@@ -101,7 +101,7 @@ class SnapshotTaker:
         self._image: Any = state.machine if ISnapshotImage.providedBy(state.machine) else None
         self._stream: Any = state.machine if IStreamedSnapshot.providedBy(state.machine) else None
         # The log is in memory. It may be as large as a state that is in memory, too, but not as one on the disk.
-        self._is_state_on_disk = getattr(state.machine, "txraft_files", None) is not None
+        self._is_state_on_disk = state.extras.txraft_files is not None
         self.holds_state = False
         self._log_bytes = self._repair_bytes = 0
         self._sessions = state.sessions

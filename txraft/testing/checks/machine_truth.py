@@ -24,6 +24,7 @@ from txraft.interfaces import (
     IVersionedMachine,
     SnapshotWay,
 )
+from txraft.machine_extras import MachineExtras, extras_of
 from txraft.node.settings import NodeSettings
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require
@@ -215,6 +216,8 @@ class Witness:
     """
 
     digest_method = "simulated"
+    # The checks know only one code, and the simulated disk has no files of a machine.
+    code = txraft_files = None
 
     def __init__(self, server: Server, record: Record, snapshot_way: SnapshotWay) -> None:
         self.snapshot_way = snapshot_way
@@ -234,6 +237,16 @@ class Witness:
             return self if self._record.compares else None
         is_passed_on = interface in (IProposingMachine, ITimeOfDayMachine, IVersionedMachine)
         return interface(self._machine, None) if is_passed_on else None
+
+    @property
+    def txraft_extras(self) -> Witness:
+        """See `MachineExtras`."""
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in vars(MachineExtras):
+            raise AttributeError(name)
+        return getattr(extras_of(self._machine), name)
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
         for index, command in enumerate(commands, first_index):
@@ -311,7 +324,7 @@ class Witness:
         position = decoded(encoded)
         with self._record.judging():
             node = self._server.node
-            is_rebuilt = node is not None and node.replicas.rebuild_index > 0
+            is_rebuilt = node is not None and (node.replicas.rebuild_index > 0 or node.replicas.is_unconfirmed)
             if node is not None and self._record.skews:
                 received = [each.meta.last_index for at, each in self._record.received if at == self._server_id]
                 if node.snapshots.status().index in received:

@@ -1,8 +1,9 @@
 """
 What a server's class adds to the active version, until its own version is active.
 
-An old command may write to an addition meanwhile. But each server has got the new class at another entry of the log, so
-what it has written depends on that entry. This must never become part of the cluster's state:
+An old command may write to an addition meanwhile: on a standby, and under release 0.4 also after the new code has
+become active. But each server has got the new class at another entry of the log, so what it has written depends on that
+entry. This must never become part of the cluster's state:
 
 - A new attribute or part is in no snapshot. So it gets its initial value again after each command.
 - A new field is in snapshots, but in no digest. So a digest can't confirm a state whose new fields may have left their
@@ -17,7 +18,6 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import asdict
-from twisted.logger import Logger
 
 from txraft.typed.model.machine import Machine
 from txraft.typed.values.encoding import Codec
@@ -47,8 +47,6 @@ class Additions:
     :ivar is_protected: see `protect`.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
     """
-
-    _log = Logger()
 
     def __init__(self) -> None:
         self.fills_fields = self.lacked_fields = False
@@ -92,7 +90,6 @@ class Additions:
             if not names <= self._written:
                 self._written |= names
                 self.early_write = _early_write(sorted(self._written), self._version)
-                self._log.warn("{sentence}", sentence=self.early_write)
 
 
 def _differs(value: object, initial: object) -> bool:

@@ -1,0 +1,106 @@
+"""The pure rules of a deployment, fact by fact."""
+
+import itertools
+
+import pytest
+
+from txraft.core.membership import Membership
+from txraft.node.deployments import rules
+from txraft.node.deployments.rules import MAY, Excuse, Facts, Replay, Stage, Standing, Step
+from txraft.node.state import Doubt
+from txraft.sessions.comparisons import Activate
+
+THREE = Membership("c", ("s1", "s2", "s3"))
+OLD = Activate("old", {}, 1, {"": 1}, {"rates": "1"})
+UNCONFIRMED = {"doubt": Doubt.SOURCE, "doubt_index": 10}
+
+
+def peer(fingerprint="new", confirmed=False, served_index=20, rates="1", **more):
+    serves = confirmed and (fingerprint, rates) == ("old", "1")
+    return Standing(fingerprint, serves, confirmed, False, served_index, "", False, {"rates": rates}, **more)
+
+
+def leader(fingerprint="new", rates="1", **facts):
+    """Return the facts of s1, which leads. The keywords `s2` and `s3` are the standings of the servers that are up."""
+    others = {name: facts.pop(name) for name in ("s2", "s3") if name in facts}
+    usual = {"membership": THREE, "served_index": 20, "last_index": 20, "is_current": True, "level": 5, "active": OLD}
+    is_foreign = (fingerprint, rates) != ("old", "1")
+    own = {"fingerprint": fingerprint, "libraries": {"rates": rates}, "is_foreign": is_foreign}
+    return Facts(server_id="s1", leader_id="s1", others=others, **own, **usual | facts)
+
+
+def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or_counts_time():
+    for fingerprint, doubt, awaits, accepts in itertools.product(["old", "new"], Doubt, *[[False, True]] * 2):
+        facts = leader(
+            fingerprint, doubt=doubt, doubt_index=10 * bool(doubt), awaits_versions=awaits, may_accept=accepts
+        )
+        may = MAY[rules.stage_of(facts)]
+        assert may.serve == may.append == may.count_time == (fingerprint == "old" and not doubt and not awaits)
+
+
+@pytest.mark.parametrize(
+    ("facts", "step"),
+    [
+        (leader(s2=peer()), Step.ACTIVATE),
+        (leader(s2=peer(), s3=peer("old", confirmed=True)), Step.NOTHING),
+        (leader(s2=peer(), unheard=("s3",)), Step.NOTHING),
+        (leader(s2=peer(), is_current=False), Step.NOTHING),
+        (leader(s2=peer(), is_quarantined=True), Step.NOTHING),
+        (leader(s2=peer("third")), Step.SHARE_STATE),
+        (leader(s2=peer("old"), s3=peer("old")), Step.SHARE_STATE),
+        (leader(s2=peer(), membership=Membership("c", ("s1", "s3"), learners=("s2",))), Step.SHARE_STATE),
+        (leader(s2=peer(), membership=Membership("c", ("s1", "s2"), outgoing=("s1", "s3"))), Step.SHARE_STATE),
+        (leader(s2=peer(), **UNCONFIRMED), Step.NOTHING),
+        (leader("old", awaits_versions=True), Step.ADD_VERSIONS),
+        (leader("old", "2", s2=peer("old", rates="3")), Step.SHARE_STATE),
+        (leader("old", "2", s2=peer("old", rates="3"), has_waited=True), Step.ACTIVATE),
+        (leader("old", "2", s2=peer("old", rates="3"), s3=peer("old", rates="4")), Step.ACTIVATE),
+        (leader("old", "2", s2=peer("old", rates="3"), s3=peer("old")), Step.SHARE_STATE),
+    ],
+)
+def test_code_becomes_active_only_with_a_majority_and_when_no_voter_serves(facts, step):
+    assert rules.next_step(facts) is step
+
+
+def after_a_clean_stop(served_index=9, **facts):
+    others = {"s2": peer(served_index=9), "s3": peer(served_index=9)}
+    return leader(served_index=served_index, **UNCONFIRMED | others | facts)
+
+
+@pytest.mark.parametrize(
+    ("facts", "excuse"),
+    [
+        (after_a_clean_stop(), Excuse.UNSERVED),
+        (after_a_clean_stop(served_index=10), None),
+        (after_a_clean_stop(s3=peer(served_index=10)), None),
+        (after_a_clean_stop(membership_index=10), None),
+        (after_a_clean_stop(s3=peer(confirmed=True, served_index=9)), None),
+        (leader(served_index=9, s2=peer(served_index=9), **UNCONFIRMED), None),
+        (leader(s2=peer(), may_accept=True, **UNCONFIRMED), Excuse.ACCEPTED),
+        (leader(s2=peer("third"), may_accept=True, **UNCONFIRMED), None),
+        (leader(s2=peer(may_replay=True), may_accept=True, **UNCONFIRMED), None),
+        (leader(s2=peer(), may_accept=True, replay=Replay.POSSIBLE, **UNCONFIRMED), None),
+        (leader("old", s2=peer("old"), doubt=Doubt.DIGEST, doubt_index=10), Excuse.SAME_SOURCE),
+        (leader("old", "2", s2=peer("old"), doubt=Doubt.LIBRARIES, doubt_index=10), None),
+    ],
+)
+def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
+    assert rules.excuse_of(facts) is excuse
+    assert rules.stage_of(facts) is (Stage.EXCUSED if excuse else Stage.UNCONFIRMED)
+
+
+@pytest.mark.parametrize(
+    ("codes", "has_copy", "survived"),
+    [
+        ("old old new", False, 1),
+        ("old new new", True, 1),
+        ("old new new", False, 0),
+        ("old new third", True, 0),
+        ("old old new new new", False, 1),
+        ("old old new new new", True, 2),
+        ("old new new new third", True, 1),
+    ],
+)
+def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
+    up = {f"s{at}": peer(code, code == "old", has_copy=has_copy) for at, code in enumerate(codes.split())}
+    assert rules.failures_survived(Membership("c", tuple(up)), OLD, up, len(up) // 2) == survived

@@ -1,0 +1,38 @@
+"""The search through the orders of events in a deployment."""
+
+import pytest
+
+from tests.rig.deployments import search
+from txraft.node.deployments import rules
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
+LAST_RESTART = ["sell", "stop s1", "start s1 new", "stop s2", "start s2 new", "sell"]
+
+
+def test_each_short_order_on_a_single_server_keeps_its_results():
+    assert search(1, "fix", depth=4)[0] > 15
+
+
+@pytest.mark.parametrize("change", ["fix", "addition"])
+def test_each_step_before_the_last_restart_keeps_the_results(change):
+    assert search(3, change, depth=1, begin=LAST_RESTART)[0] > 5
+
+
+def test_the_search_finds_an_outage_that_needs_an_operator(monkeypatch):
+    monkeypatch.setattr(rules, "is_replay_due", lambda facts: False)
+    with pytest.raises(AssertionError, match="after sell: a majority is up, and doesn't serve"):
+        search(3, "fix", depth=1, begin=[*LAST_RESTART, "kill s3"])
+
+
+def test_the_search_finds_a_changed_result(monkeypatch):
+    monkeypatch.setattr(rules, "_is_unserved", lambda facts: True)
+    with pytest.raises(AssertionError, match=r"after sell, kill s1, start s1 new: s1 has \{0: 1000\}"):
+        search(1, "fix", depth=3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["fix", "addition"])
+@pytest.mark.parametrize(("size", "depth", "begin"), [(1, 20, []), (2, 4, ["sell"]), (3, 3, LAST_RESTART)])
+def test_longer_orders_keep_the_results(size, depth, begin, change):
+    assert search(size, change, depth, begin)[0] > 30

@@ -1,0 +1,62 @@
+"""What txraft's own state machines tell a node, beyond the interfaces that users implement. It isn't public."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from txraft.core.levels import Level
+from txraft.fingerprint import Code
+
+
+class MachineExtras:
+    """
+    The base class of the key-value store and of typed replicas. Its defaults describe a user's plugin.
+
+    :ivar code: the user's code that applies the next entry, if a migration can change that; else None.
+    :ivar running_class: the user's class that applies the next entry; None if there is none.
+    :ivar class_versions: the versions of that class and of its parts, by path. They become active with its code.
+    :ivar switching: see `txraft.node.deployments.migrations.Switching`; None if there can be no migrations.
+    :ivar newest_level: the highest level that changes what the machine does.
+    :ivar txraft_additions: see `txraft.typed.versions.additions`.
+    :ivar txraft_files: see `txraft.typed.model.stores.Files`; None if the whole state is in memory.
+    """
+
+    code: Code | None = None
+    running_class: Any = None
+    class_versions: Mapping[str, int] = {}
+    switching: Any = None
+    newest_level: int = Level.V0_3
+    txraft_additions: Any = None
+    txraft_files: Any = None
+
+    @property
+    def txraft_extras(self) -> MachineExtras:
+        """This object. A user's wrapper that passes attributes on has the extras, too."""
+        return self
+
+    @property
+    def txraft_level(self) -> int:
+        """The level that the machine's own state shows the cluster to use; 0 if it shows none."""
+        return 0
+
+    @property
+    def has_counters(self) -> bool:
+        """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
+        return False
+
+    def floor_entry(self, cluster_id: str) -> bytes | None:
+        """Return the entry that raises the counters of a restored or recovered cluster. None: there is no need."""
+        return None
+
+    def versions(self) -> dict[str, int]:
+        """Return the active versions, like `class_versions`. Empty if there are none yet."""
+        return {}
+
+
+_OF_PLUGIN = MachineExtras()
+
+
+def extras_of(machine: object) -> MachineExtras:
+    """Return the extras of any state machine."""
+    return getattr(machine, "txraft_extras", _OF_PLUGIN)

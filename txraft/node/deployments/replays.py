@@ -1,0 +1,171 @@
+"""
+Confirms this server's state with the code that it has kept. `txraft.node.deployments.kept_code` has the child's job.
+
+The child begins at the newest snapshot, and applies the entries of one code. Its snapshot is confirmed like any other,
+so the server then restores it. If the log has entries of several codes, there is one child after the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import UNSET
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.node.deployments import kept_code
+from txraft.node.deployments.kept_code import IKeptCode
+from txraft.node.deployments.rules import Replay
+from txraft.node.local_server import LocalServer
+from txraft.node.replicas.confirmation import last_own_digest, unapplied
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.state import Doubt, State
+from txraft.seams import ISnapshotStore
+from txraft.sessions.comparisons import Activate
+
+_log = Logger()
+
+
+class Replays:
+    """
+    One server's children, and the copies that they need.
+
+    :ivar kept: the copies; None if this server has none.
+    :ivar problem: why the last child has failed; empty if it hasn't.
+    :ivar on_other_libraries: called when a child has replayed entries with other libraries than they had.
+    """
+
+    def __init__(self, server: LocalServer, state: State, store: ISnapshotStore, snapshots: SnapshotKeeper) -> None:
+        self.kept: IKeptCode | None = None
+        self.problem = ""
+        self.on_other_libraries: Callable[[], None] = lambda: None
+        self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
+        self._child: Deferred[Any] | None = None
+        self._lacks_libraries = False
+        self._probe: Deferred[Any] | None = None
+        self._probed: tuple[str, str | None] = "", None
+        """The fingerprint of the last probe, and why it has failed. None while it runs."""
+        self._pruned: object = None
+
+    @property
+    def progress(self) -> Replay:
+        """See `Replay`. A child's snapshot counts as running until it is the state."""
+        state = self._state
+        if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
+            return Replay.RUNNING
+        if state.doubt is not Doubt.SOURCE or self.kept is None:
+            return Replay.NO
+        return Replay.LACKS_LIBRARIES if self._lacks_libraries else Replay.NO if self.problem else Replay.POSSIBLE
+
+    @property
+    def why_no_copy(self) -> str | None:
+        """Why a child can't import the active code. Empty if it can, and None until that is known."""
+        active = self._state.sessions.comparisons.code
+        return self._probed[1] if active is not None and active.fingerprint == self._probed[0] else None
+
+    def lacks_libraries_of(self, code: Activate) -> bool:
+        """Return whether this host is known to have another version of a library than that code had."""
+        own = self._state.libraries
+        return code.libraries is not UNSET and any(own.get(name, each) != each for name, each in code.libraries.items())
+
+    def tick(self, raft: Raft, is_current: bool) -> None:
+        """:param is_current: whether the state tells the present. During a replay, it names an earlier code."""
+        state, active = self._state, self._state.sessions.comparisons.code
+        if not state.doubt:
+            self.problem, self._lacks_libraries = "", False
+            if self._child is not None:
+                self._child.cancel()
+        if active is None or not is_current:
+            return
+        if state.is_foreign and active.fingerprint != self._probed[0]:
+            self._begin_probe(active.fingerprint)
+        if not state.doubt and self.kept is not None:
+            self._prune(raft, self.kept, active)
+
+    def stop(self) -> None:
+        """End the children."""
+        for child in (self._child, self._probe):
+            if child is not None:
+                child.cancel()
+
+    def _begin_probe(self, fingerprint: str) -> None:
+        def ended(failure: Failure | None) -> None:
+            self._probe, self._probed = None, (fingerprint, failure.getErrorMessage() if failure else "")
+
+        if self._probe is not None:
+            self._probe.cancel()
+        if self.kept is None or not self.kept.has(fingerprint):
+            self._probed = fingerprint, _no_copy(fingerprint)
+            return
+        self._probed = fingerprint, None
+        self._probe = self.kept.probe(fingerprint)
+        self._probe.addBoth(ended)
+
+    def _prune(self, raft: Raft, kept: IKeptCode, active: Activate) -> None:
+        """Keep the codes that came after the snapshot before the newest, to which a damaged one falls back."""
+        first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
+        if first_index <= self._state.origin or self._pruned == (first_index, active):
+            return
+        self._pruned = first_index, active
+        later = [entry for _, entry in unapplied(raft) if isinstance(entry, Activate)]
+        kept.keep_only({each.fingerprint for each in (*self._codes_from(first_index), *later)})
+
+    def _codes_from(self, index: int) -> list[Activate]:
+        """Return the code that was active at an entry after the state's origin, and each later one."""
+        codes = self._state.activations
+        return codes[max((at for at, each in enumerate(codes) if each.first_index <= index), default=0) :]
+
+    def begin(self, raft: Raft) -> None:
+        """Start a child for the first entries that no snapshot has."""
+        state, snapshot = self._state, next(iter(self._store.kept()), None)
+        first_index, ignores_libraries = self._snapshots.newest_index + 1, self._lacks_libraries
+        self._lacks_libraries = False
+        if first_index <= max(raft.log.base_index, state.origin):
+            self.problem = "this server has lost its newest snapshot"
+            return
+        code, *later = self._codes_from(self._first_change(raft, first_index))
+        if self.kept is None or not self.kept.has(code.fingerprint):
+            self.problem = _no_copy(code.fingerprint)
+            return
+        ends = [each.first_index - 1 for each in later if each.fingerprint != code.fingerprint]
+        last_index = min(ends, default=raft.applied_index)
+        expected = last_own_digest(raft, first_index, last_index)
+        meta = self._snapshots.describe(last_index)
+        order = kept_code.Replay(code.fingerprint, snapshot, meta, expected, ignores_libraries)
+        _log.info(
+            "no running server has a confirmed state, so the kept code {code} replays the entries {first} to {last}",
+            code=code.fingerprint,
+            first=first_index,
+            last=last_index,
+        )
+        self._child = self.kept.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
+        self._child.addBoth(self._ended, code, ignores_libraries)
+
+    def _first_change(self, raft: Raft, first_index: int) -> int:
+        """Return the first entry that may have changed the state. A code without any needs no copy."""
+        state = self._state
+        if self._codes_from(first_index)[0].fingerprint == state.fingerprint:
+            # This code's timers have left no mark.
+            return first_index
+        runs = raft.log.runs(first_index, state.doubt_index)
+        calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
+        return next(calls, state.doubt_index)
+
+    def _ended(self, outcome: object, code: Activate, ignores_libraries: bool) -> None:
+        self._child, self.problem = None, ""
+        if not isinstance(outcome, Failure):
+            if ignores_libraries:
+                self.on_other_libraries()
+        elif not outcome.check(CancelledError):
+            self.problem = outcome.getErrorMessage()
+            own = self._state.libraries.items()
+            self._lacks_libraries = not ignores_libraries and not (code.libraries or {}).items() <= own
+            _log.warn("the kept code {code} can't replay the log: {why}", code=code.fingerprint, why=self.problem)
+
+
+def _no_copy(fingerprint: str) -> str:
+    return f"this server has no copy of the code {fingerprint}"
