@@ -75,16 +75,18 @@ class Replays:
     def tick(self, raft: Raft, is_current: bool) -> None:
         """:param is_current: whether the state tells the present. During a replay, it names an earlier code."""
         state, active = self._state, self._state.sessions.comparisons.code
-        if not state.doubt:
-            self.problem, self._lacks_libraries = "", False
-            if self._child is not None:
-                self._child.cancel()
         if active is None or not is_current:
             return
         if state.is_foreign and active.fingerprint != self._probed[0]:
             self._begin_probe(active.fingerprint)
         if not state.doubt and self.kept is not None:
             self._prune(raft, self.kept, active)
+
+    def forget(self) -> None:
+        """End the replay, since the state is confirmed. The store takes only one snapshot at a time."""
+        if self._child is not None:
+            self._child.cancel()
+        self.problem, self._lacks_libraries = "", False
 
     def stop(self) -> None:
         """End the children."""
@@ -120,7 +122,9 @@ class Replays:
         return codes[max((at for at, each in enumerate(codes) if each.first_index <= index), default=0) :]
 
     def begin(self, raft: Raft) -> None:
-        """Start a child for the first entries that no snapshot has."""
+        """Start a child for the first entries that no snapshot has. Do nothing while a snapshot is being taken."""
+        if self._snapshots.taker.status().way:
+            return
         state, snapshot = self._state, next(iter(self._store.kept()), None)
         first_index, ignores_libraries = self._snapshots.newest_index + 1, self._lacks_libraries
         self._lacks_libraries = False

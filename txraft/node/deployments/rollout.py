@@ -54,7 +54,7 @@ class Deployments:
         self._table, self._standings = state.sessions.comparisons, Standings(server)
         self.receive = self._standings.receive
         replicas.witnesses, replays.on_other_libraries = self._witnesses, lambda: self._warn(texts.OTHER_LIBRARIES)
-        replicas.on_difference = self.note
+        replicas.on_compared = self.note
         self._served_index = self._accepted_index = self._wanted_index = 0
         self._served_at = self._leaves_at = 0.0
         self._served_under: Activate | None = None
@@ -202,6 +202,8 @@ class Deployments:
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
+        if not state.doubt:
+            self._replays.forget()
         if state.is_trusted:
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):

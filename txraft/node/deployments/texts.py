@@ -117,10 +117,8 @@ def _confirming(facts: Facts, found: Found) -> str:
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with its copy of the old code. Commands wait until then."
         )
-    return (
-        f"The code has changed{found.changes}. This server gives clients no results until its state is confirmed, and "
-        "its code is active."
-    )
+    awaited = "its code is active" if not facts.doubt else "another server has confirmed its state"
+    return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
 
 
 def _difference(facts: Facts, found: Found) -> str:

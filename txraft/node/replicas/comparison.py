@@ -72,7 +72,7 @@ class Replicas:
 
     :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
     :ivar witnesses: returns the other members that are up, and have a confirmed state.
-    :ivar on_difference: called when a check has left this server's state unconfirmed.
+    :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
 
     _log = Logger()
@@ -99,7 +99,7 @@ class Replicas:
         snapshots.is_rebuilding = lambda: bool(self.rebuild_index)
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
-        self.on_difference: Callable[[Raft], None] = lambda raft: None
+        self.on_compared: Callable[[Raft], None] = lambda raft: None
         self._confirming: Confirmation | None = None
         self._has_checked_at_once = False
         self._shared: Mapping[str, int] = {}
@@ -215,12 +215,13 @@ class Replicas:
             state.unchecked_index = 0
         if found.result is Result.DIFFERS:
             state.suspect(own.index, Doubt.DIGEST)
-            self.on_difference(raft)
+            self.on_compared(raft)
         if not state.doubt:
             return
         self.confirmation = attrs.evolve(found, is_live=begun.is_live)
         if found.result is Result.EQUAL:
-            self._state.confirm()
+            state.confirm()
+            self.on_compared(raft)
             if self._snapshots.is_due:
                 self._snapshots.take().addErrback(lambda _: None)
         else:
