@@ -390,7 +390,8 @@ class Config:
         FINGERPRINT,
         None,
         "Overrides the refusal of changed code, for the code with this fingerprint only. The refusal shows the value. "
-        "If no server can confirm this server's state, it is kept, and acknowledged results can change.",
+        "If no server and no kept copy of the old code can confirm the commands that are in the log at this start, "
+        "this server's state is kept, and acknowledged results can change.",
     )
     api_port: int | None = key(
         PORT_OR_OFF,

@@ -122,6 +122,8 @@ class RaftNode(Service):
     _term_and_leader: tuple[object, ...] = ()
     _has_chores = True
     _is_beginning_write = _is_written = False
+    _apply_index = 0
+    _tick_call: IDelayedCall | None = None
 
     logins: Any = None
     kept_code: IKeptCode | None = None
@@ -161,7 +163,6 @@ class RaftNode(Service):
         self._state = state = State(machine, self.sessions, code_of(type(machine)))
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
-        self._apply_index = 0
         self.slow_queries = slow = SlowQueries(server, forker, state.run, self.why_not_serving)
         self._reads.finish = slow.finish
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
@@ -175,7 +176,6 @@ class RaftNode(Service):
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.replicas, self.deployments, self.succession,
         )  # fmt: skip
-        self._tick_call: IDelayedCall | None = None
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()

@@ -611,7 +611,7 @@ def _serves(status: Answer, goal_index: int) -> bool:
 
 def _refusal_in(answers: Sequence[Answer]) -> str:
     """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
-    sentences = [_problem(status, "past_unconfirmed") if status else "" for status in answers]
+    sentences = [_problem(status, "past_unconfirmed", "no_common_code") if status else "" for status in answers]
     return sentences[0] if all(sentences) else ""
 
 
