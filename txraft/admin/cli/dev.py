@@ -593,7 +593,7 @@ class DevCluster:
 
     def _wait(self) -> None:
         self._may_kill = True
-        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them; then start the same code next time")
+        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them, and their next start takes longer")
 
     def _kill(self) -> None:
         self.exit_status = 1

@@ -82,7 +82,7 @@ class Stopping:
             except Exception as error:
                 # The machine may raise anything.
                 if not isinstance(error, Refusal) or self._server.live_raft() is not None:
-                    _log.error("stopping without a snapshot; start with the same code next time: {why}", why=error)
+                    _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
                 return
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
