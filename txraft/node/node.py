@@ -163,15 +163,10 @@ class RaftNode(Service):
         self._state = state = State(machine, self.sessions, code_of(type(machine)))
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
-        self.slow_queries = slow = SlowQueries(server, forker, state.run, self.why_not_serving)
-        self._reads.finish = slow.finish
-        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
         self.tunnels = Tunnels(server)
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
-        self.stale_reads = StaleReads(
-            server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
-        )
+        self._make_readers(forker)
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.replicas, self.deployments, self.succession,
@@ -179,6 +174,16 @@ class RaftNode(Service):
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
+
+    def _make_readers(self, forker: IForker | None) -> None:
+        """Make the parts for slow queries, watches and stale reads."""
+        server = self._server
+        self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
+        self._reads.finish = slow.finish
+        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
+        self.stale_reads = StaleReads(
+            server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
+        )
 
     def _make_keepers(self, forker: IForker | None) -> None:
         """Make the parts that look after versions, snapshots, replicas and the leadership."""
