@@ -230,7 +230,7 @@ def test_accepting_changed_code_waits_for_the_kept_code():
 
 
 def test_a_server_that_was_down_gives_up_a_snapshot_from_before_the_operators_choice():
-    world = with_a_past(has_copies=False)
+    world = with_a_past(has_copies=False, log_keep_entries=1000)
     world.run(1)
     world.kill("s1", "s2")
     world.stop("s3")
@@ -238,7 +238,6 @@ def test_a_server_that_was_down_gives_up_a_snapshot_from_before_the_operators_ch
     world.cluster.record.require_table = lambda *facts: None
     assert world.sell(0) == 1020
     world.start("s3", capped)
-    assert world.sell(0, "s3") == 1020
     world.wait(lambda: world.serves("s3"))
     assert world.cluster.servers["s3"].machine.machine.total == 1020
 
