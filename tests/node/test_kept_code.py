@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.simulated_deployments import World, show_code
-from tests.support.tills import capped, first, third
+from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
 from txraft.errors import WrongVersion
 from txraft.fingerprint import code_of
@@ -68,6 +68,31 @@ def test_the_others_take_over_when_the_last_old_server_is_killed():
     world.wait(lambda: world.all_serve(capped), 3)
     assert world.sell(5000) == 11_020
     world.start("s3", capped)
+    world.check(capped)
+
+
+def test_a_child_that_failed_in_an_earlier_outage_is_tried_again():
+    world = before_the_last_restart()
+    for name in ("s1", "s2"):
+        world.kept[name].problem = "out of memory"
+    world.kill("s3")
+    world.wait(lambda: "past_unconfirmed" in world.reasons("s1") and "past_unconfirmed" in world.reasons("s2"))
+    for name in ("s1", "s2"):
+        world.kept[name].problem = ""
+    world.start("s3")
+    assert world.sell(5000) == 15_020
+    world.kill("s3")
+    assert world.sell(5000) == 16_020
+
+
+def test_the_others_take_over_when_the_disk_of_the_last_old_server_is_full():
+    world = before_the_last_restart()
+    world.cluster.servers["s3"].disk.fill()
+    world.keep_selling([5000], pause_s=0.1)
+    world.wait(lambda: not world.node("s3").raft.has_room)
+    world.run(0.5)
+    world.goes_on()
+    world.kill("s3")
     world.check(capped)
 
 
@@ -155,6 +180,26 @@ def test_a_minority_never_takes_over_and_health_names_the_missing_server():
     assert world.told[number] == 6020
 
 
+def test_a_call_that_a_stop_has_left_in_the_log_meets_no_new_code_with_the_old_version():
+    world = World(code=listing)
+    leader = world.cluster.elect().raft.server_id
+    client = world.client([leader])
+    world.begin_sale(client, 1)
+    world.run(1)
+    others = [name for name in world.ids if name != leader]
+    world.stop(*others)
+    number = world.begin_sale(client, 5000)
+    world.run(0.05)
+    world.stop(leader)
+    restart(world, [leader, others[0]], unguarded)
+    world.wait(lambda: world.node(leader).raft.leader_id)
+    world.start(others[1], unguarded)
+    world.wait(lambda: number in world.told)
+    world.sell(5000)
+    world.check(unguarded)
+    assert [sale.place for sale in world.cluster.servers[leader].machine.machine.sales if sale.place] == [1]
+
+
 def test_a_leader_with_the_minoritys_code_lets_the_majority_lead():
     world = with_a_past()
     world.stop(*world.ids)
@@ -229,6 +274,16 @@ def test_accepting_changed_code_waits_for_the_kept_code():
     assert world.sell(0) == 5020
 
 
+def test_servers_that_start_later_do_not_end_the_acceptance_of_changed_code():
+    world = with_a_past(has_copies=False)
+    world.run(0.5)
+    world.kill(*world.ids)
+    world.start("s1", capped, **ACCEPT_CAPPED)
+    world.run(1)
+    restart(world, ["s2", "s3"], capped)
+    assert world.sell(0) == 1020
+
+
 def test_a_server_that_was_down_gives_up_a_snapshot_from_before_the_operators_choice():
     world = with_a_past(has_copies=False, log_keep_entries=1000)
     world.run(1)
@@ -287,6 +342,22 @@ def test_the_cluster_waits_for_a_server_that_may_have_the_old_libraries(monkeypa
     assert not world.cluster.run_until(lambda: world.serves("s1") or world.serves("s2"), 9)
     assert "Start s3 with the old libraries" in world.reasons("s1")["past_unconfirmed"].sentence
     assert world.sell(0) == 5020
+
+
+def test_the_time_without_a_leader_does_not_count_as_a_wait_for_the_old_libraries(monkeypatch):
+    monkeypatch.setattr(rules, "LIBRARY_WAIT_S", 4)
+    world = with_a_past(check_percent=0)
+    for name in ("s1", "s2"):
+        world.stop(name)
+        upgrade_library(world, name)
+        world.wait(lambda: world.is_ready(name))  # noqa: B023
+    world.sell(1)
+    world.cluster.network.partition(["s1"], ["s2", "s3"])
+    world.run(5)
+    world.cluster.network.heal()
+    world.cluster.network.partition(["s1", "s2"], ["s3"])
+    assert not world.cluster.run_until(lambda: world.serves("s1") or world.serves("s2"), 3)
+    world.wait(lambda: world.serves("s1") or world.serves("s2"), 3)
 
 
 def test_libraries_count_only_once_all_members_have_had_the_same():

@@ -124,10 +124,15 @@ class State:
         """Whether this server's code is active, and the versions that come with it aren't yet."""
         return not self.is_foreign and self.lacks_versions_of(self._comparisons.code)
 
+    @property
+    def has_new_versions(self) -> bool:
+        """Whether other versions are active than those of this server's class."""
+        own = self.extras.class_versions
+        return bool(own) and self.extras.versions() not in ({}, own)
+
     def lacks_versions_of(self, code: Activate | None) -> bool:
         """Return whether `code` names the versions of this server's class, and others are active."""
-        own = self.extras.class_versions
-        return bool(own) and code is not None and code.versions == own and self.extras.versions() not in ({}, own)
+        return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
         """Return whether a snapshot that ends at this entry would replace unconfirmed effects."""

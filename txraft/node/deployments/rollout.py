@@ -56,7 +56,7 @@ class Deployments:
         replicas.witnesses, replays.on_other_libraries = self._witnesses, lambda: self._warn(texts.OTHER_LIBRARIES)
         replicas.on_compared = self.note
         self._served_index = self._accepted_index = self._wanted_index = 0
-        self._served_at = self._leaves_at = 0.0
+        self._waited_s = self._leaves_at = 0.0
         self._served_under: Activate | None = None
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
@@ -101,7 +101,7 @@ class Deployments:
         """:param served_index: see `Recovered`."""
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
-        self._is_new, self._served_at = raft.log.last_index == 0, self._clock.seconds()
+        self._is_new = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
             self._replicas.check_replay(raft)
@@ -134,6 +134,7 @@ class Deployments:
             doubt=state.doubt,
             doubt_index=state.doubt_index,
             awaits_versions=state.awaits_versions,
+            has_new_versions=state.has_new_versions,
             served_index=self.served_index,
             replay=self._replays.progress,
             has_migrated=self._has_migrated,
@@ -142,7 +143,7 @@ class Deployments:
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and 0 < state.changed_index <= self._accepted_index,
-            has_waited=self._clock.seconds() >= self._served_at + rules.LIBRARY_WAIT_S,
+            has_waited=self._waited_s >= rules.LIBRARY_WAIT_S,
         )
 
     @property
@@ -171,7 +172,7 @@ class Deployments:
         """Return the other members that are up, and have a confirmed state."""
         return [server_id for server_id, each in self._standings.others(raft).items() if each.is_confirmed]
 
-    def _standing(self, facts: Facts) -> Standing:
+    def _standing(self, raft: Raft, facts: Facts) -> Standing:
         last, active = self._replicas.confirmation.result, facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
         wish = "" if self._replicas.rebuild_index else rules.wish_of(facts, last, self._was_compared, needs_snapshot)
@@ -191,6 +192,7 @@ class Deployments:
             wanted_index=self._wanted_index,
             has_copy=has_copy,
             may_replay=rules.may_replay(facts),
+            lacks_room=not raft.has_room,
         )
 
     # -- what this server may do
@@ -314,7 +316,7 @@ class Deployments:
         if raft is None or self._table.code is None:
             return True
         facts = self._facts(raft)
-        self._standings.tell(raft, self._standing(facts))
+        self._standings.tell(raft, self._standing(raft, facts))
         voters = facts.staying
         if all(rules.is_alike(facts, each) for each in voters.values()) or not self._state.is_trusted:
             return True
@@ -348,7 +350,12 @@ class Deployments:
         self._follow(raft, facts)
         if facts.is_current and (state.is_trusted or rules.is_served(facts)):
             # Commands may come now, which the operator hasn't meant to give up.
-            self._served_at, self._accepted_index = self._clock.seconds(), 0
+            self._waited_s, self._accepted_index = 0.0, 0
+            # The cause may be gone when a child is needed again.
+            self._replays.problem = ""
+        elif facts.is_current:
+            # A server that is paused or cut off can't tell whether another one serves.
+            self._waited_s += self._server.settings.tick_s
         if rules.is_replay_due(facts):
             self._replays.begin(raft)
         self._exchange(raft, facts)
@@ -375,7 +382,7 @@ class Deployments:
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Say what this server needs. As a confirmed leader, give the others what they need."""
-        state, standing = self._state, self._standing(facts)
+        state, standing = self._state, self._standing(raft, facts)
         self._standings.tell(raft, standing)
         is_stuck = facts.is_current and facts.replay is not rules.Replay.RUNNING and not rules.is_served(facts)
         if not state.doubt or not (standing.wants == rules.SNAPSHOT or is_stuck):
@@ -403,7 +410,7 @@ class Deployments:
         if not self.is_enabled:
             return {}
         active, standings = self._table.code, self._standings.others(raft)
-        standings[raft.server_id] = self._standing(self._facts(raft))
+        standings[raft.server_id] = self._standing(raft, self._facts(raft))
         return {
             name: MemberCode(each.fingerprint, rules.is_active(active, each) if active else None, each.differs)
             for name, each in standings.items()
@@ -419,9 +426,9 @@ class Deployments:
         if raft is None or self._table.code is None:
             return spare, []
         facts = self._facts(raft)
-        up = facts.voters | (
-            {raft.server_id: self._standing(facts)} if raft.membership.is_voter(raft.server_id) else {}
-        )
+        up = facts.voters
+        if raft.membership.is_voter(raft.server_id):
+            up[raft.server_id] = self._standing(raft, facts)
         serving = rules.serving(up.items())
         if not serving or all(rules.is_active(facts.active, each) for each in up.values()):
             return spare, serving

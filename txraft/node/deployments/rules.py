@@ -12,10 +12,10 @@ by the first of these:
 2. a snapshot from a confirmed leader
 3. a snapshot from a child that has run the kept copy of the active code (`txraft.node.deployments.replays`)
 
-**One switch.** While a voter with the active code is up, it leads and answers each call. After that, a confirmed leader
-activates its own code, but only if a majority of the voters has that code. The versions of its class follow in the next
-entry, and nobody serves in between. Until then the leader appends no commands, and its entries stop the clock, so that
-no timer fires between two codes.
+**One switch.** While a voter with the active code is up and has room, it leads and answers each call. After that, a
+confirmed leader activates its own code, but only if a majority of the voters has that code. The versions of its class
+follow in the next entry, and nobody serves in between. Until then the leader appends no commands, and its entries stop
+the clock, so that no timer fires between two codes.
 
 **If no state can be confirmed**, `Excuse` has the cases in which the cluster goes on. Otherwise it waits for an
 operator. It also waits while no code has a majority.
@@ -58,6 +58,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     :ivar wanted_index: a snapshot that includes this entry would confirm it. 0: it needs none now.
     :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
     :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
+    :ivar lacks_room: its log has no room for commands. So no leader chooses it as a successor, and none waits for it.
     """
 
     fingerprint: str
@@ -71,6 +72,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     wanted_index: int = 0
     has_copy: bool = False
     may_replay: bool = False
+    lacks_room: bool = False
 
 
 class Replay(Enum):
@@ -86,7 +88,7 @@ class Replay(Enum):
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    All that one server knows. `State` explains `doubt`, `doubt_index`, `is_foreign` and `awaits_versions`.
+    All that one server knows. `State` explains `is_foreign` and the four fields after it.
 
     :ivar membership_index: the entry of the last change of the members.
     :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
@@ -99,7 +101,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar is_paused: it applies nothing, since its state is being compared or saved.
     :ivar is_handing_over: it stops, and is the last voter with the active code.
     :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
-    :ivar has_waited: no voter has served for `LIBRARY_WAIT_S`.
+    :ivar has_waited: it has had a leader for `LIBRARY_WAIT_S`, and no voter has served meanwhile.
     """
 
     server_id: str
@@ -118,6 +120,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     doubt: Doubt = Doubt.NONE
     doubt_index: int = 0
     awaits_versions: bool = False
+    has_new_versions: bool = False
     served_index: int = 0
     replay: Replay = Replay.NO
     has_migrated: bool = False
@@ -230,7 +233,9 @@ def excuse_of(facts: Facts) -> Excuse | None:
     if any(each.is_confirmed for each in facts.staying.values()):
         return None
     may_activate = not facts.is_foreign or has_majority(facts)
-    if may_activate and _is_unserved(facts):
+    # A client may yet fetch the results, and new code drops its writes to additions while the old version is active.
+    prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
+    if may_activate and _is_unserved(facts) and not prefers_replay:
         return Excuse.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
@@ -255,7 +260,8 @@ def _may_drop_libraries(facts: Facts) -> bool:
 def may_replay(facts: Facts) -> bool:
     """Return whether a child of this server may yet confirm its state."""
     if facts.replay is Replay.LACKS_LIBRARIES:
-        return _may_drop_libraries(facts) and not any(each.may_replay for each in facts.voters.values())
+        has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
+        return _may_drop_libraries(facts) and not has_better
     return facts.replay is not Replay.NO
 
 
@@ -268,8 +274,8 @@ def is_replay_due(facts: Facts) -> bool:
     """Return whether to start a child now. Each voter with a copy runs its own, so that none waits for a transfer."""
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
-    is_needed = not any(each.is_confirmed for each in facts.voters.values()) and excuse_of(facts) is None
-    return is_needed and facts.membership.is_voter(facts.server_id)
+    has_source = any(each.is_confirmed and not each.lacks_room for each in facts.voters.values())
+    return not has_source and excuse_of(facts) is None and facts.membership.is_voter(facts.server_id)
 
 
 # -- whose code
@@ -383,7 +389,9 @@ def records_libraries(facts: Facts) -> bool:
 
 def is_served(facts: Facts) -> bool:
     """Return whether another voter serves, and goes on serving."""
-    return any(each.serves for each in facts.staying.values())
+    # A server that has just started says that it serves, until its snapshot or its log names the active code.
+    able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
+    return any(facts.active is None or is_active(facts.active, each) for each in able)
 
 
 def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
