@@ -43,6 +43,7 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
     [
         (leader(s2=peer()), Step.ACTIVATE),
         (leader(s2=peer(), s3=peer("old", confirmed=True)), Step.NOTHING),
+        (leader(s2=peer(), s3=peer("old", confirmed=True, lacks_room=True)), Step.ACTIVATE),
         (leader(s2=peer(), unheard=("s3",)), Step.NOTHING),
         (leader(s2=peer(), is_current=False), Step.NOTHING),
         (leader(s2=peer(), is_quarantined=True), Step.NOTHING),
@@ -60,6 +61,12 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
 )
 def test_code_becomes_active_only_with_a_majority_and_when_no_voter_serves(facts, step):
     assert rules.next_step(facts) is step
+
+
+@pytest.mark.parametrize(("replay", "is_due"), [(Replay.POSSIBLE, True), (Replay.LACKS_LIBRARIES, False)])
+def test_only_a_child_with_the_active_libraries_replaces_a_server_with_a_full_disk(replay, is_due):
+    full = peer("old", confirmed=True, lacks_room=True)
+    assert rules.is_replay_due(leader(s2=peer(), s3=full, replay=replay, **UNCONFIRMED)) is is_due
 
 
 def after_a_clean_stop(served_index=9, **facts):

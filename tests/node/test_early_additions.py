@@ -175,7 +175,7 @@ def test_new_fields_with_their_defaults_need_no_snapshot_and_no_warning():
     assert not world.reasons("s1")
 
 
-def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(member_of_0_4):
+def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(member_of_0_4, logged):
     world = World(code=listing)
     world.deploy("s1", unguarded)
     world.sell(20)
@@ -187,6 +187,7 @@ def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(
         world.deploy(name, unguarded)
     common_state(world, unguarded)
     assert not world.reasons("s1")
+    assert reason.sentence in [event.get("sentence") for event in logged], "the log keeps what health forgets"
 
 
 def test_a_log_without_an_active_code_replays_as_in_release_0_3(monkeypatch):

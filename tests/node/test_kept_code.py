@@ -1,6 +1,7 @@
 """A simulated cluster whose servers keep their source: crashes, differences, libraries and the environment."""
 
 import pytest
+from twisted.logger import formatEvent
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, third, unguarded
@@ -402,12 +403,13 @@ def with_a_limit_from_the_environment(monkeypatch, size):
     return world, changed
 
 
-def test_a_replay_that_differs_takes_the_state_of_a_server_whose_replay_does_not(monkeypatch):
+def test_a_replay_that_differs_takes_the_state_of_a_server_whose_replay_does_not(monkeypatch, logged):
     world, changed = with_a_limit_from_the_environment(monkeypatch, size=3)
     world.kill(*world.ids)
     changed |= {"s1", "s2"}
     restart(world, world.ids, capped)
     assert world.sell(0, "s1") == 20
+    assert sum("another state than before the restart" in formatEvent(event) for event in logged) == 2
     world.check(capped)
     assert verdict(world, "s1").state == "healthy"
 

@@ -27,6 +27,9 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import Doubt, State
 from txraft.sessions.comparisons import Activate, encode
 
+CALM_S = 0.1
+"""While all servers serve, a server looks at the facts this often, and whenever it gets news."""
+
 
 class Deployments:
     """
@@ -52,18 +55,17 @@ class Deployments:
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self._standings = state.sessions.comparisons, Standings(server)
-        self.receive = self._standings.receive
         replicas.witnesses, replays.on_other_libraries = self._witnesses, lambda: self._warn(texts.OTHER_LIBRARIES)
         replicas.on_compared = self.note
         self._served_index = self._accepted_index = self._wanted_index = 0
-        self._waited_s = self._leaves_at = 0.0
+        self._waited_s = self._leaves_at = self._look_at = 0.0
         self._served_under: Activate | None = None
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
         self._appended: tuple[Leader | None, int] = None, 0
         """The leadership that has appended the last entry for a switch, and that entry."""
         self._is_handing_over = self._was_compared = self._needs_snapshot = False
-        self._changed_past = self._told_libraries = ""
+        self._changed_past, self._warned = "", set[str]()
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
         """The last reason, since when it holds, and whether the log has it."""
@@ -108,6 +110,12 @@ class Deployments:
         self.note(raft)
 
     # -- the facts
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """See `Standings.receive`."""
+        if is_standing := self._standings.receive(sender, payload):
+            self._look_at = 0.0
+        return is_standing
 
     def _facts(self, raft: Raft) -> Facts:
         server, state, role = self._server, self._state, raft.role
@@ -200,6 +208,7 @@ class Deployments:
     def note(self, raft: Raft) -> None:
         """Call this after a change of the role, and see `is_busy`. Call it before any result goes to a client."""
         if self.is_enabled:
+            self._look_at = 0.0
             self._follow(raft, self._facts(raft))
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
@@ -339,7 +348,7 @@ class Deployments:
 
     def tick(self, raft: Raft) -> None:
         """Call this after each tick."""
-        if not self.is_enabled:
+        if not self.is_enabled or self._clock.seconds() < self._look_at:
             return
         state, active = self._state, self._table.code
         self._note_comparison()
@@ -367,6 +376,8 @@ class Deployments:
             if state.changed_index:
                 self._snapshots.take().addErrback(lambda _: None)
         self._announce(raft, facts)
+        if active and facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values()):
+            self._look_at = self._clock.seconds() + CALM_S
 
     def _note_comparison(self) -> None:
         """Note whether the cluster has compared this standby. A check that it has replayed doesn't show that."""
@@ -447,10 +458,14 @@ class Deployments:
                 yield Reason("changed_code", texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(self._facts(raft)):
             yield reason
-        # With one switch, only a standby writes early. No client sees that.
-        additions = state.extras.txraft_additions
-        if additions is not None and additions.early_write and not (active and active.versions):
-            yield Reason("early_write", additions.early_write)
+        if self._early_write:
+            yield Reason("early_write", self._early_write)
+
+    @property
+    def _early_write(self) -> str:
+        """See `Additions`. With one switch, only a standby writes early, and no client sees that."""
+        additions, active = self._state.extras.txraft_additions, self._table.code
+        return "" if additions is None or (active and active.versions) else str(additions.early_write)
 
     def _why_not_serving(self, facts: Facts) -> Reason | None:
         if self._state.is_trusted or facts.has_migrated or facts.active is None:
@@ -479,10 +494,9 @@ class Deployments:
             if active is not None and self._told[0]:
                 self._log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced, self._told = active, ("", now, False)
-        if active is not None and active.libraries is UNSET:
-            sentence = texts.libraries_never_alike(facts)
-            if sentence and sentence != self._told_libraries:
-                self._told_libraries = sentence
+        for sentence in (self._early_write, texts.libraries_never_alike(facts)):
+            if sentence and sentence not in self._warned:
+                self._warned.add(sentence)
                 self._log.warn("{sentence}", sentence=sentence)
         if (reason := self._why_not_serving(facts)) is None:
             return

@@ -204,7 +204,9 @@ def never_alike(server_ids: Sequence[str]) -> str:
 
 
 def libraries_never_alike(facts: Facts) -> str:
-    """Return a line for the log if a member has this server's source, but other libraries; else empty."""
+    """Return a line for the log if a member has this server's source, but other libraries that don't count yet."""
+    if facts.active is None or facts.active.libraries is not UNSET:
+        return ""
     for name, each in facts.others.items():
         if each.fingerprint == facts.fingerprint and each.libraries not in (None, facts.libraries):
             return (

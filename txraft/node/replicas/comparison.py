@@ -63,6 +63,10 @@ HURRIED_S = 0.5
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
+_OTHER_REPLAY = (
+    "the replay of the log has given another state than before the restart, in {parts}. A command may read the "
+    "environment, a file or a clock; see docs/deploy.md"
+)
 _MAX_PROBLEM_CHARACTERS = 300
 
 
@@ -214,6 +218,8 @@ class Replicas:
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
         if found.result is Result.DIFFERS:
+            if not state.doubt:
+                self._log.warn(_OTHER_REPLAY, parts=", ".join(found.parts))
             state.suspect(own.index, Doubt.DIGEST)
             self.on_compared(raft)
         if not state.doubt:
