@@ -195,7 +195,7 @@ def test_a_leader_keeps_its_files_while_a_server_needs_its_older_snapshot():
 
 def test_an_unconfirmed_member_drops_nothing(monkeypatch):
     show_code(monkeypatch)
-    world = World()
+    world = World(has_copies=False)
     assert [world.sell(20), world.sell(5000)] == [20, 5020]
     world.run(1)
     world.kill(*world.ids)

@@ -76,6 +76,8 @@ class Trial:
 
     def _sell(self):
         world = self.world
+        # The client is on the majority's side of a cut.
+        world.network.unreachable = {self.cut}
         number = world.begin_sale(world.client(timeout_s=ANSWER_S), 5000)
         world.cluster.run_until(lambda: number in world.told, ANSWER_S if self._must_serve() else 1.0)
         self._end_refused()
@@ -84,7 +86,6 @@ class Trial:
             assert not self._must_serve(), f"a majority is up, and doesn't serve: {waiting}"
             world.network.unreachable = {*world.ids}
             world.run(ANSWER_S)
-            world.network.unreachable = set()
             return
         name = next(each for each in world.up() if world.serves(each) and number in self._machine(each).receipts)
         machine = self._machine(name)
