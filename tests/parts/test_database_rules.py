@@ -2,11 +2,15 @@
 
 import datetime as dt
 import enum
+import math
 import subprocess
 import sys
+from array import array
 from dataclasses import dataclass, make_dataclass
+from types import SimpleNamespace
 from typing import Annotated, Any, Literal
 
+import apsw
 import msgspec
 import pytest
 
@@ -98,6 +102,23 @@ def test_now_is_the_time_of_the_entry_in_statements_defaults_triggers_and_views(
     )
     log.call(Base.write, f"INSERT INTO t (a) VALUES ({call})")
     assert log.ask(Base.read, "SELECT * FROM w") == [[value] * 4]
+
+
+def test_an_operators_mistake_changes_no_plan_on_one_server():
+    log = Log(machine("CREATE TABLE t (id INTEGER PRIMARY KEY, at TEXT, v); CREATE INDEX by_time ON t (at)"))
+    log.call(Base.write, "INSERT INTO t VALUES (1, '1969', 0), (2, '1968', 0)")
+    sql = "SELECT id FROM (SELECT DISTINCT id, at, v FROM t) WHERE at BETWEEN '1' AND CURRENT_TIMESTAMP LIMIT 1"
+    before = log.call(Base.write, sql)
+    with pytest.raises(InvalidStatement, match="no such table"):
+        operators.select(log.replica, "DROP TABLE missing")
+    assert log.call(Base.write, sql) == before
+
+
+def test_a_date_function_with_too_many_arguments_fails_alike_each_time():
+    log = Log(machine(COUNTED))
+    for _ in range(2):
+        with pytest.raises(InvalidStatement, match="too many arguments"):
+            log.call(Base.write, f"SELECT date(0{', 1' * 1000})")
 
 
 @pytest.mark.parametrize("zone", ["'localtime'", "'U' || 'TC'", "x'757463'", "'+1 day', " * 9 + "'utc'"])
@@ -313,9 +334,38 @@ def test_the_programs_use_of_apsw_does_not_reach_a_database(before, is_shared):
     assert done.stdout.endswith("\n1\n") if is_shared else "the parameter 'a' is missing" in done.stderr
 
 
-def test_no_module_of_the_package_uses_the_programs_apsw():
-    import apsw
+class Zeros(apsw.zeroblob):
+    pass
 
+
+ARRAYS = [array("i", [3, 1]), array("q", [1 << 40]), array("d", [1, math.nan]), ("a", "", "é"), (b"a", b"", b"\0")]
+
+
+@pytest.mark.parametrize(
+    ("sql", "value"),
+    [
+        ("SELECT ?", Zeros(0)),
+        ("SELECT ?1, typeof(?1)", apsw.pyobject([1])),
+        ("SELECT 2 NOT IN carray(?)", apsw.carray(array("q", [1, 2, 3]), start=1)),
+        *(("SELECT value, typeof(value), ctype FROM carray(?)", apsw.carray(each)) for each in ARRAYS),
+    ],
+)
+def test_a_parameter_of_the_programs_apsw_means_what_it_does_there(sql, value):
+    expected = apsw.Connection(":memory:").execute(sql, (value,)).fetchall()
+    assert machine(COUNTED)().db.execute(sql, (value,)) == expected != []
+
+
+def test_a_child_tests_the_locks_of_the_systems_sqlite(monkeypatch):
+    found = []
+    monkeypatch.setattr(engine, "_threads", set())
+    for is_built_in in (True, False):
+        monkeypatch.setattr(engine, "apsw", SimpleNamespace(using_amalgamation=is_built_in, connections=list))
+        with engine.forking(()) as take_locks:
+            found.append(take_locks)
+    assert found == [None, engine.take_all_locks]
+
+
+def test_no_module_of_the_package_uses_the_programs_apsw():
     modules = [each for name, each in sys.modules.items() if name.startswith("txraft.")]
     assert engine.apsw is not apsw
     assert [each.__name__ for each in modules if vars(each).get("apsw") is apsw] == []

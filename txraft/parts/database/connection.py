@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
 from txraft.parts.database import dates, values
-from txraft.parts.database.engine import apsw, connect, wait_for_fork
+from txraft.parts.database.engine import apsw, connect, own_parameter, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
 from txraft.parts.database.tokens import lower, shown, words
 
@@ -97,9 +97,7 @@ class Connection:
         self.revision: int = 1 if machine is None else machine._txraft_revision
         self._schema_verbs = _SCHEMA | {"reindex"} if self.revision >= 3 else _SCHEMA
         self._is_now_constant = self._has_changed_schema = False
-        self._modified: set[tuple[str, int]] = (
-            set()
-        )  # The date functions that are replaced, and for how many arguments.
+        self._modified: set[tuple[str, int]] = set()  # The replaced date functions, with their numbers of arguments.
         self._fixed: list[dates.Call] = []  # See `txraft.parts.database.dates`.
         self._respelled: dict[str, str] = {}
         self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)), self._weakly(Connection._julian_ms))
@@ -226,15 +224,16 @@ class Connection:
         for name in sorted(_PRAGMAS.intersection(lower(each.strip("'\"`[]")) for each in tokens)):
             raise self._invalid(f"{name} can differ between servers; read sqlite_schema")
         changes_schema = verb in self._schema_verbs
+        # Also if the statement is wrong: the next one needs `_prepare_dates`, or this server alone has other plans.
+        if changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
+            self.checked.clear()
+            self._respelled.clear()
         if self.revision >= 3:
             self._prepare_dates(tokens, changes_schema)
         is_readonly, columns, length = self._compile(sql, parameters, verb)
         if {*words(sql[length:])} - {";"}:
             raise self._invalid("this is more than one statement; pass one at a time")
         statement = Statement(not (is_readonly or is_plan) or changes_schema, changes_schema, columns)
-        if statement.changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
-            self.checked.clear()
-            self._respelled.clear()
         if changes_schema and self.revision >= 3:
             self._fixed += dates.fixed_calls(sql)
         elif statement.writes and self._fixed:
@@ -348,7 +347,8 @@ class Connection:
 
     def _define_modified(self, name: str, count: int) -> None:
         """One function for any number of arguments would also replace the calls without modifiers."""
-        if name != "timediff" and (name, count) not in self._modified:
+        is_valid = name != "timediff" and count <= self.raw.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG)
+        if is_valid and (name, count) not in self._modified:
             self._modified.add((name, count))
             function = self._weakly(Connection._modified_date, name)
             self.raw.create_scalar_function(name, function, count, deterministic=True)
@@ -430,13 +430,7 @@ def _refuse(name: str, *_: object) -> None:
 
 
 def _bound(_: object, number: int, value: Any) -> Any:
-    if type(value).__module__ == "apsw":
-        # It is of the program's instance of apsw. SQL sees the pointers of that module as NULL.
-        if type(value).__name__ == "zeroblob":
-            return apsw.zeroblob(value.length())
-        if type(value).__name__ in ("pyobject", "carray"):
-            return None
-    return values.stored(number, value)
+    return own_parameter(value) or values.stored(number, value)
 
 
 # -- SQLite's view of files

@@ -4,18 +4,21 @@ txraft's own instance of apsw, and so of SQLite. Import `apsw` from here, and no
 apsw and SQLite have state for the whole process: hooks for new connections, limits of memory, the meaning of a missing
 parameter, and mutexes. The program around an embedded server may use apsw, too. Its settings would change the results
 of commands, and a mutex that one of its threads holds would stay locked in a forked child. A second copy of the library
-shares none of that.
+shares none of that, unless apsw was built to use the system's SQLite.
 """
 
 from __future__ import annotations
 
 import contextlib
 import importlib.util
+import math
 import os
 import shutil
+import sys
 import tempfile
 import threading
 import weakref
+from array import array
 from collections.abc import Callable, Collection, Iterator
 from importlib.machinery import ExtensionFileLoader
 from typing import TYPE_CHECKING, Any
@@ -56,6 +59,8 @@ if TYPE_CHECKING:
 else:
     apsw = _load()
 
+_ARRAY_TYPES = {"int32": "i", "int64": "q", "double": "d"}
+
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 """Those that have opened a connection."""
 _forking, _opening = threading.RLock(), threading.RLock()
@@ -75,6 +80,28 @@ def connect(name: str, **options: Any) -> apsw.Connection:
             apsw.connection_hooks = hooks
 
 
+def own_parameter(value: object) -> object:
+    """Return this instance's equal of a `zeroblob`, `pyobject` or `carray` of the program's apsw. Else None."""
+    theirs: Any = sys.modules.get("apsw")
+    if isinstance(value, getattr(theirs, "zeroblob", ())):
+        return apsw.zeroblob(theirs.zeroblob.length(value))
+    if isinstance(value, getattr(theirs, "pyobject", ())):
+        return apsw.pyobject(_rows_in(theirs, "SELECT ?", value)[0][0])
+    if not isinstance(value, getattr(theirs, "carray", ())):
+        return None
+    items, (kind, *_) = zip(*_rows_in(theirs, "SELECT value, ctype FROM carray(?)", value), strict=True)
+    if kind not in _ARRAY_TYPES:
+        return apsw.carray(items)
+    return apsw.carray(array(_ARRAY_TYPES[kind], [math.nan if each is None else each for each in items]))
+
+
+def _rows_in(instance: Any, sql: str, parameter: object) -> list[Any]:
+    """Only the SQLite of its own instance can look into such a parameter."""
+    with contextlib.closing(instance.Connection(":memory:")) as connection:
+        connection.row_trace = None
+        return [*instance.Cursor(connection).execute(sql, (parameter,))]
+
+
 @contextlib.contextmanager
 def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], None] | None]:
     """
@@ -86,7 +113,9 @@ def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], No
     :param own: the connections that this thread uses.
     """
     this = threading.current_thread()
-    has_others = any(each in _threads for each in threading.enumerate() if each is not this)
+    # Any thread may be in the system's SQLite, such as by Python's `sqlite3`.
+    is_shared = not apsw.using_amalgamation
+    has_others = is_shared or any(each in _threads for each in threading.enumerate() if each is not this)
     with _forking:
         yield take_all_locks if has_others or any(each not in own for each in apsw.connections()) else None
 
