@@ -63,7 +63,7 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
-    submit = propose = propose_many = propose_in_session = query = None
+    submit = propose = propose_many = propose_in_session = query = tunnels = None
 
     def __init__(self) -> None:
         self.meters = Meters()

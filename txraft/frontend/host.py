@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Literal
 
 from twisted.application.service import MultiService
@@ -20,7 +20,6 @@ from txraft.node import NodeStatus, RaftNode
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.diagnosis.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
-from txraft.node.requests.tunnels import Tunnels
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
@@ -66,6 +65,8 @@ class Host(MultiService):
         self.submit_read = node.submit_read
         self.submit_in_session = node.submit_in_session
         self.query: Callable[[bytes], object] = node.query
+        # For txraft's own ports. A method or a documented attribute would be public.
+        self.read_each, self.tunnels = node.read_each, node.tunnels
 
     def listen(
         self,
@@ -174,14 +175,6 @@ class Host(MultiService):
         """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""
         return self._node.keyed.has_key(user, key)
 
-    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
-        """
-        Do what `read` does for each request, in much less time. Unlike in `read_many`, none waits for a slow one.
-
-        :param deliver: gets the range of some requests, and their answers. An error takes the place of an answer.
-        """
-        self._node.read_each(requests, deliver)
-
     def submit_stale_read(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         """Give `waiter` the answer from this server's own state, or the refusal. See `txraft.node.requests.stale`."""
         self._node.stale_reads.submit(request, max_age_ms, waiter)
@@ -189,15 +182,6 @@ class Host(MultiService):
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all requests, such as on standby during a deployment, or None."""
         return self._node.why_not_serving()
-
-    @property
-    def tunnels(self) -> Tunnels:
-        """
-        For txraft's HTTP API alone. See `txraft.node.requests.tunnels`.
-
-        :meta private:
-        """
-        return self._node.tunnels
 
     def status(self) -> NodeStatus:
         """Return this server's role, the leader and the members. Cheap."""

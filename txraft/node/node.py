@@ -71,7 +71,7 @@ from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.keyed_commands import KeyedCommands
-from txraft.node.requests.pending import Proposals, Reads, Separate, Waiter
+from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
@@ -110,7 +110,6 @@ class RaftNode(Service):
     :ivar raft: the core; None before the start.
     :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
     :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
-    :ivar kept_code: the copies of the user's source; None if there are none. Set it before the start.
     :ivar checks: functions that tell what else is wrong with this server. Append yours.
     :ivar on_report: called with the sender and the payload of each `Report` of another server.
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
@@ -126,7 +125,6 @@ class RaftNode(Service):
     _tick_call: IDelayedCall | None = None
 
     logins: Any = None
-    kept_code: IKeptCode | None = None
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -171,6 +169,7 @@ class RaftNode(Service):
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.replicas, self.deployments, self.succession,
         )  # fmt: skip
+        self.read_each = self._intake.read_each
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
@@ -199,6 +198,7 @@ class RaftNode(Service):
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
         self._replays = replays = Replays(server, state, store.snapshots, snapshots)
+        self.kept_code: IKeptCode | None = None  # The copies of the user's source. Set it before the start.
         self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, replays, end_reads)
         self.migrations = Migrations(server, state, upgrades, snapshots, forker)
         self._stopping = Stopping(server, state, store, snapshots, deployments)
@@ -381,14 +381,6 @@ class RaftNode(Service):
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
         """Do what `read` does, without a Deferred. See `submit`."""
         self._intake.submit_read((request,), len(request), False, waiter)
-
-    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
-        """Do what `read` does for each request, in much less time. `deliver` gets all outcomes; see `Separate`."""
-        waiter = Separate(deliver, 0, len(requests))
-        try:
-            self._intake.submit_read(requests, max(map(len, requests)), True, waiter)
-        except Refusal as refusal:
-            waiter.errback(refusal)
 
     def end_reads(self, refusal: Refusal) -> None:
         """Fail all reads and watches, because this server's state must not answer them."""

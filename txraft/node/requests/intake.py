@@ -27,7 +27,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.peer_versions import Upgrades
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
-from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Waiter
+from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.node.snapshots.keeper import SnapshotKeeper
 
@@ -189,6 +189,14 @@ class Intake:
         except Refusal as refusal:
             return fail(refusal)
         return waiter
+
+    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
+        """Do what `RaftNode.read` does for each request, in much less time. See `Separate` for `deliver`."""
+        waiter = Separate(deliver, 0, len(requests))
+        try:
+            self.submit_read(requests, max(map(len, requests)), True, waiter)
+        except Refusal as refusal:
+            waiter.errback(refusal)
 
     def submit_read(
         self, requests: Sequence[bytes], longest: int, is_many: bool, waiter: Waiter, needs_state: bool = True
