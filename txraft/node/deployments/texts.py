@@ -63,7 +63,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:
-        return Reason("code_differs", _difference(facts, found), is_out=True)
+        return Reason("code_differs", _difference(found), is_out=True)
     return Reason("confirming", _confirming(facts, found), is_out=True)
 
 
@@ -121,12 +121,13 @@ def _confirming(facts: Facts, found: Found) -> str:
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
 
 
-def _difference(facts: Facts, found: Found) -> str:
+def _difference(found: Found) -> str:
     return (
         f"This server's changed code{found.changes} gives another state than the active code, in "
         f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
-        f"because {found.why_no_copy}. Start the old code here once, and then the new code. Or run "
-        f"`raftctl rebuild {facts.server_id}` to take the others' state, and go on. {_PAGE}"
+        f"because {found.why_no_copy}. If the copy is missing, start the old code here once. Otherwise, deploy the "
+        "other servers although this one isn't ready, and stop the last old one with SIGTERM, so that it passes its "
+        f"state on. {_PAGE}"
     )
 
 
