@@ -1,6 +1,7 @@
 """What a higher version adds to a `Database` without a migration, and what it can't."""
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
@@ -98,6 +99,24 @@ def test_each_way_to_a_version_gives_the_rows_of_a_new_cluster(schema, tmp_path)
         assert digest(late) == digest(log.replica), count
 
 
+def test_a_statement_looks_like_a_bug_only_when_its_version_is_active():
+    log = Log(shop(column("PLAIN", "note TEXT"), 2), shop())
+    with capturedLogs() as events:
+        with pytest.raises(DatabaseError, match="no column named note"):
+            log.call(Base.run, "INSERT INTO plain (note) VALUES (1)")
+        log.append(log.replica.upgrade)
+        with pytest.raises(DatabaseError):
+            log.call(Base.run, "INSERT INTO plain (typo) VALUES (1)")
+    [line] = [text for text in map(formatEvent, events) if "looks like a bug" in text]
+    assert "no column named typo" in line
+
+
+def test_a_forgotten_version_is_that_of_the_machine():
+    snapshot = Log(shop(version=4)).replica.snapshot()
+    with pytest.raises(WrongVersion, match=r"version of Shop is still 4: .* Write `version = 5` in the class Shop"):
+        TypedStateMachine(shop(column("PLAIN", "note TEXT"), 4)).restore(snapshot)
+
+
 def test_triggers_fire_in_the_order_of_a_new_cluster():
     trigger = "CREATE TRIGGER new AFTER INSERT ON plain BEGIN INSERT INTO notes VALUES ('new'); END;"
     new = shop(OLD.replace("/*EARLY*/", trigger), 2)
@@ -156,7 +175,7 @@ def test_an_addition_that_breaks_a_view_a_key_or_a_trigger_is_never_served(schem
 
 
 def test_an_addition_asks_for_a_version():
-    with pytest.raises(WrongVersion, match=r"`create table new \(a\)` is new\. Raise the `version` of .* Shop"):
+    with pytest.raises(WrongVersion, match=r"`create table new \(a\)` is new\. Write `version = 2` in the class Shop"):
         filled(shop(OLD + "CREATE TABLE new (a)"))
 
 

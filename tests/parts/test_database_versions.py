@@ -83,7 +83,7 @@ def test_another_limit_begins_with_its_version_and_a_full_database_can_shrink():
     log, insert = booked(hotel(max_bytes=65536)), "INSERT INTO stays SELECT 1 FROM json_each('[" + "0," * 9000 + "0]')"
     log.call(Hotel.run, insert)
     log.call(Hotel.run, insert)
-    with pytest.raises(WrongVersion, match=r"`max_bytes=4294967296` is now `max_bytes=65536`\. Raise the `version`"):
+    with pytest.raises(WrongVersion, match=r"`max_bytes=4294967296` is now `max_bytes=65536`\. Write `version = 2`"):
         log.replayed(hotel(version=1, max_bytes=65536))
     log.append(log.replica.upgrade)
     log.call(Hotel.run, "UPDATE guests SET name = 'bob'")

@@ -551,7 +551,7 @@ def test_settings_are_those_of_the_entry_that_adds_the_part() -> None:
     [
         (owner(q=Queue[str], more=Leases), "Owner has changed, but its version is still 1: `more: part` is new"),
         (owner(2, other=Queue[str]), "version 2 of Owner can't replace version 1: `q: part` is missing"),
-        (owner(q=Queue[str | None]), r"Owner.q has changed, .* Raise the `version` of its class or of Owner"),
+        (owner(q=Queue[str | None]), r"Owner.q has changed, .* Write `version = 2` in the class Owner"),
         (owner(2, q=Queue[int]), "Owner.q can't change like this: `@command put"),
         (owner(2, q=Queue[str | None]), None),
     ],

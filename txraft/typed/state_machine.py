@@ -385,7 +385,9 @@ class TypedStateMachine(MachineExtras):
         outcome = encode_error(error, self._is_current, self._modules)
         if count is not None:
             count.errors += 1
-            if count.kind == "command":
+            # The SQL of a new version fails until its tables are active, on standby and in a replay.
+            is_early = isinstance(error, InvalidStatement) and self.versions() != self.class_versions
+            if count.kind == "command" and not is_early:
                 self._bug_log.note(
                     error, outcome, f"{self._name}.{count.name}", self.position[0], bool(self.transactions)
                 )

@@ -211,11 +211,17 @@ def require_all_compatible(
         owners = [".".join(steps[:count]) for count in range(len(steps))]
         # An owner chooses the type arguments and the class of its part.
         may_differ = any(own[each].version > in_force[each].version for each in owners)
-        require_compatible(".".join([name, *steps]), own[path], in_force[path], may_differ, obstacles)
+        title = ".".join([name, *steps])
+        require_compatible(title, own[path], in_force[path], may_differ, obstacles, in_force[""].version)
 
 
 def require_compatible(
-    name: str, own: Schema, in_force: Schema, may_differ: bool = False, obstacles: Obstacles | None = None
+    name: str,
+    own: Schema,
+    in_force: Schema,
+    may_differ: bool = False,
+    obstacles: Obstacles | None = None,
+    machine_version: int = 0,
 ) -> None:
     """
     Check that a server with the class `own` can carry on data of the version `in_force`.
@@ -223,10 +229,10 @@ def require_compatible(
     :param name: the name of the class, for messages. That of a part is followed by the path.
     :param may_differ: the class needs no higher version for a change.
     :param obstacles: judges a change of tables. None: each one needs a migration.
+    :param machine_version: for a part, the active version of its machine.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
     old, new = in_force.version, own.version
-    owner = name.rpartition(".")[0]
     if new < old:
         raise WrongVersion(
             f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here; "
@@ -241,12 +247,12 @@ def require_compatible(
     # A higher version wouldn't help for other tables.
     may_differ |= not all(is_compatible for _, is_compatible in of_store)
     if new == old and changes and not may_differ:
-        advice = (
-            f"Raise the `version` of its class or of {owner}" if owner else f"Write `version = {old + 1}` in the class"
-        )
+        # A part's class may be txraft's, so only the machine's version is surely the user's to raise.
+        machine, version = name.partition(".")[0], machine_version or old
+        whose = "its version" if name == machine else f"the version of {machine}"
         raise WrongVersion(
-            f"{name} has changed, but its version is still {old}: {'; '.join(text for text, _ in changes)}. "
-            f"{advice}, or undo the change"
+            f"{name} has changed, but {whose} is still {version}: {'; '.join(text for text, _ in changes)}. "
+            f"Write `version = {version + 1}` in the class {machine}, or undo the change"
         )
     problems = [text for text, is_compatible in changes if not is_compatible]
     if problems:
