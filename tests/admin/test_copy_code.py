@@ -114,6 +114,15 @@ def test_a_copy_with_another_fingerprint_is_deleted(project, capsys):
     assert not (project.directory / "bank_v1.py").exists()
 
 
+@pytest.mark.parametrize(("old", "named"), [("shop_v1", "shop_v1"), ("attic.shop.bank", "attic.shop.bank")])
+def test_messages_name_the_whole_copy_but_no_other_package(project, old, named):
+    project.load("shop.bank:Bank", {"shop/bank.py": bank("pass"), "attic/shop/bank.py": bank("pass")})
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    method = f"    @migration\n    def from_1(self, old: {old}.Bank) -> None:\n        pass\n"
+    new = project.load("shop.bank:Bank", {"shop/bank.py": bank("pass", f"import {old}", 2) + method})
+    assert Log(new).replica.switching.old_files == named
+
+
 def test_a_new_client_gets_its_own_exceptions_from_the_copy(project):
     source = bank("raise faults.Overdrawn", "import faults")
     old = project.load("bank:Bank", {"bank.py": source, "faults.py": "class Overdrawn(Exception): pass"})

@@ -120,7 +120,7 @@ class Switching:
         self._replica, self._lineage = replica, lineage
         self._closed = {each: (renumbered(each.old, each.new), incomplete(each)) for each in lineage.migrations}
         self._offers = {each: _offer_of(each, lineage.schemas(each.new), it) for each, it in self._closed.items()}
-        self.old_files = ", ".join(dict.fromkeys(title_of(each.old).rpartition(".")[0] for each in lineage.migrations))
+        self.old_files = ", ".join(dict.fromkeys(_copy_of(each.old, lineage.newest) for each in lineage.migrations))
         self.state = Switches()
         self._attempt: Attempt | None = None
 
@@ -385,6 +385,13 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
             alive()
 
     return progress
+
+
+def _copy_of(old: Any, newest: Any) -> str:
+    """Return the module of an old class. For `shop_v1.shop.machine`, as `raftctl copy-code` makes it, `shop_v1`."""
+    module, original = (title_of(each).rpartition(".")[0] for each in (old, newest))
+    package = module.removesuffix(f".{original}")
+    return package if getattr(sys.modules.get(package), old.__name__, None) is old else module
 
 
 def _offer_of(migration: Migration, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
