@@ -49,7 +49,9 @@ def test_check_config_refuses_a_class_that_does_not_fit_the_log_or_the_snapshot(
         changed, same, migrated = (check_config(server, source) for source in (LIMITED, OLD, MIGRATED))
         assert [each.returncode for each in (changed, same, migrated)] == [0, 0, 0]
         assert "note: the code has changed (in bank)" in changed.stdout
-        assert not re.search("note:|warning: the code", same.stdout + migrated.stdout)
+        assert not re.search("note:|warning: the code", same.stdout)
+        [note] = re.findall("(?:note:|warning: the code).*", migrated.stdout)
+        assert note.startswith("note: version 1 is active, and this class has version 2.")
         if is_running:
             stop(server)
         else:

@@ -57,6 +57,6 @@ def test_the_active_version_and_the_wrong_module_are_named(project, check):
 
     project.load("bank:Bank", {"bank.py": source(2), "models.py": MODELS, "bank_v2.py": None})
     assert main(["copy-code", "bank:Bank"]) == 0
-    assert check(new | {"fees.py": "FEE = 2"}) == ""
+    assert check(new | {"fees.py": "FEE = 2"}).startswith("note: version 2 is active, and this class has version 3.")
     assert "isn't its code: bank_v2.fees has changed." in check({"bank_v2/fees.py": "FEE = 3"})
     assert "isn't its code: the copy of fees is missing" in check({"bank_v2/fees.py": None})

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
-from txraft.fingerprint import code_of
+from txraft.fingerprint import Code, code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.deployments.texts import changes
 from txraft.server.plan import Plan
@@ -24,7 +25,7 @@ _MAX_PROBLEMS = 5
 
 def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     """
-    Return lines for the operator: a note if the code has changed, or a warning if the data can't be read.
+    Return lines for the operator: notes if the code or the version has changed, or a warning if the data can't be read.
 
     This runs no command, no migration and no kept copy.
 
@@ -57,11 +58,20 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
             f"note: version {version} is active, and {wrong_copy}. Run `raftctl copy-code` on the files that the "
             "servers run; see docs/migrations.md"
         ]
-    if active is None or code is None:
-        return []
-    if (where := changes(code, active)) or code.fingerprint != active.fingerprint:
-        return [f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"]
-    return []
+    return [*_notes_on_code(code, active), *_notes_on_version(typed, version)]
+
+
+def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
+    if active and code and ((where := changes(code, active)) or code.fingerprint != active.fingerprint):
+        yield f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"
+
+
+def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
+    if active and active < (own := version_of(machine)):
+        yield (
+            f"note: version {active} is active, and this class has version {own}. After that switch, the old files "
+            "can't be deployed again, so take a backup first; see docs/deploy.md#roll-back"
+        )
 
 
 def _active_code(data: Peeked) -> Activate | None:
