@@ -172,6 +172,7 @@ def test_a_file_in_utf_16_with_other_pages_and_an_odd_name_is_read():
     [
         ("CREATE TABLE extra (a)", "doesn't declare the table extra, so data would be lost"),
         ("ALTER TABLE tags RENAME value TO v", "the column tags.v, so data would be lost. The file lacks the column"),
+        ("ALTER TABLE notes ADD size DEFAULT 5", "the column notes.size (it only generates one), so data would be"),
         ("CREATE VIRTUAL TABLE search USING fts5 (a)", "doesn't declare the table search, so"),
         ("DROP TABLE users; DROP TABLE notes; DROP TABLE tags", "the file has no table"),
         ("UPDATE users SET name = '' WHERE id = 7", "users, rowid 7: CHECK constraint failed"),
@@ -259,6 +260,11 @@ def test_a_wrong_argument_is_named(capsys, mistake, status, message):
     assert run(backup="old.backup") == 0
     assert run(**mistake) == status
     assert message in capsys.readouterr().err
+
+
+def test_an_sqlite_file_in_the_place_of_a_backup_is_named(capsys):
+    assert (run("--base", "club.sqlite"), raftctl.main(["export", "club.sqlite", "new.backup"])) == (1, 1)
+    assert capsys.readouterr().err.count("club.sqlite: this is not a backup") == 2
 
 
 def test_a_terminal_shows_the_progress(monkeypatch):

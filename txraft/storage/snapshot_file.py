@@ -446,6 +446,8 @@ class SnapshotFileReader:
 
     def _decode(self, decode: Callable[[bytes], list[bytes]]) -> list[bytes] | None:
         data = self.read(self._offset, READ_BYTES)
+        if not self._offset and not _MAGIC.startswith(data[HEADER_BYTES : HEADER_BYTES + len(_MAGIC)]):
+            raise DamagedSnapshot(f"{self._path}: this is not a backup or snapshot of txraft, or its start is damaged")
         self._offset += len(data)
         with _as_damaged_snapshot(self._path):
             if data:

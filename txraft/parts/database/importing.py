@@ -72,10 +72,12 @@ class Import:
         theirs = {lower(row[1]): row for row in self._source.execute(columns)}
         ours = {lower(row[1]): row for row in self._target.own(columns)}
         # The last value of a row is 0 unless the column is generated.
-        self._undeclared += [
-            f"the column {table.name}.{row[1]}" for key, row in theirs.items() if key not in ours and not row[-1]
-        ]
         settable = {key: row[1] for key, row in ours.items() if not row[-1]}
+        self._undeclared += [
+            f"the column {table.name}.{row[1]}{' (it only generates one)' if key in ours else ''}"
+            for key, row in theirs.items()
+            if key not in settable and not row[-1]
+        ]
         self.lacking += [f"the column {table.name}.{each}" for key, each in settable.items() if key not in theirs]
         copied = [quoted(each) for key, each in settable.items() if key in theirs]
         rowid = [each for each in _ROWID_NAMES if each not in theirs][:1] if has_rowid else []
