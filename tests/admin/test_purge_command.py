@@ -15,6 +15,7 @@ from txraft.admin.cli.purge import purge
 from txraft.admin.cli.screen import Screen
 from txraft.admin.problems import BadRequest
 from txraft.errors import SnapshotRefused
+from txraft.node.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
 SECRET = b"ann@example.com"
@@ -45,13 +46,13 @@ class Operator:
     def wait(self, deferred):
         return self.servers.result(deferred, 120)
 
-    def begin(self, server=None):
+    def begin(self, server=None, asked=None):
         self.out, self.err = io.StringIO(), io.StringIO()
-        screen, target = Screen(self.out, self.err), Target((f"{self.leader_id}:29998",))
+        screen, target = Screen(self.out, self.err), Target((f"{asked or self.leader_id}:29998",))
         return carry_out(lambda *both: purge(*both, server), target, screen, self.servers, self.cluster.clock, 10.0)
 
-    def purge(self, server=None):
-        return self.wait(self.begin(server))
+    def purge(self, server=None, asked=None):
+        return self.wait(self.begin(server, asked))
 
     def files(self, server_id):
         disk = self.cluster.servers[server_id].disk
@@ -80,12 +81,34 @@ def test_a_named_server_is_the_only_one():
     assert (operator.purge(operator.followers[0]), operator.purged()) == (0, operator.followers[:1])
 
 
+def test_with_admin_ports_that_are_closed_to_other_hosts_each_member_is_purged_from_its_own(monkeypatch):
+    """That is the default of `http_bind_ip`."""
+    monkeypatch.setattr(RaftNode, "advertise", lambda node, admin_address: None)
+    operator = Operator()
+    first, second = operator.followers
+    assert (operator.purge(asked=first), operator.purged()) == (1, [first])
+    assert f"{second}: NOT purged: its admin port is closed to this host" in operator.out.getvalue()
+    assert [operator.purge(each, asked=each) for each in (second, operator.leader_id)] == [0, 0]
+    assert operator.purged() == operator.cluster.ids
+
+
+def test_a_member_without_a_leader_drops_nothing():
+    """It may have missed the command that deletes the data."""
+    operator = Operator()
+    left, down = operator.followers
+    for each in (down, operator.leader_id):
+        operator.cluster.crash(each)
+    operator.cluster.run(5)
+    assert (operator.purge(asked=left), operator.purged()) == (1, [])
+    assert f"{left}: NOT purged: this server can't learn from a leader" in operator.out.getvalue()
+
+
 def test_a_snapshot_from_before_is_written_again():
     """Release 0.4 may have written it."""
     operator = Operator()
     operator.wait(operator.leader.take_snapshot())
     before = operator.leader.status().snapshots
-    operator.wait(operator.leader.purger.purge(0))
+    operator.wait(operator.leader.purger.purge())
     after = operator.leader.status().snapshots
     assert (after.index, after.taking.taken) == (before.index, before.taking.taken + 1)
 
@@ -154,7 +177,7 @@ def test_a_quarantined_member_drops_nothing(is_meanwhile):
         keeper, release = cluster.node(odd).snapshots, Deferred()
         take = keeper.take
         keeper.take = lambda anew=False: take(anew).addCallback(lambda taken: release.addCallback(lambda _: taken))
-        purging = cluster.node(odd).purger.purge(0)
+        purging = cluster.node(odd).purger.purge()
     cluster.record.skews[odd] = b"odd"
     assert odd in operator.wait(operator.leader.replicas.check()).quarantined
     assert cluster.run_until(lambda: cluster.node(odd).replicas.is_quarantined)
@@ -184,12 +207,12 @@ def test_a_leader_keeps_its_files_while_a_server_needs_its_older_snapshot():
     cluster, behind = operator.cluster, operator.followers[0]
     cluster.crash(behind)
     operator.wait(operator.leader.propose(b"x"))
-    operator.wait(operator.leader.purger.purge(0))
+    operator.wait(operator.leader.purger.purge())
     operator.wait(operator.leader.propose(b"y"))
     cluster.servers[behind].snapshot_seconds = lambda: 40.0
     cluster.start(behind)
     assert cluster.run_until(lambda: bool(operator.leader.status().snapshots.transfers))
-    assert "sending an older snapshot" in str(operator.wait(operator.leader.purger.purge(0)))
+    assert "sending an older snapshot" in str(operator.wait(operator.leader.purger.purge()))
     assert len(operator.leader._store.snapshots.kept()) == 2
 
 
@@ -204,7 +227,7 @@ def test_an_unconfirmed_member_drops_nothing(monkeypatch):
     world.run(5)
     disk, refusals = world.cluster.servers["s1"].disk, []
     before = disk.file_names()
-    world.node("s1").purger.purge(0).addErrback(refusals.append)
+    world.node("s1").purger.purge().addErrback(refusals.append)
     world.run(1)
     assert "nothing has confirmed it yet" in refusals[0].getErrorMessage()
     assert disk.file_names() == before
@@ -214,7 +237,6 @@ class OtherMembersTests(OperatingTestCase):
     def test_a_member_of_0_4_and_one_without_an_admin_port_are_named(self):
         found = [member("a:1", admin_address=A, is_leader=True), member("b:1", admin_address=B), member("c:1")]
         answers = {
-            "/v1/read_index": {"index": 7},
             "/v1/members": {"leader_id": "a:1", "members": found},
             "/v1/snapshot": {"last_index": 7, "bytes": 9, "seconds": 1.0, "stall_s": 0.0, "set_aside": []},
         }
@@ -226,6 +248,6 @@ class OtherMembersTests(OperatingTestCase):
         problems = {each["server_id"]: each["problem"] for each in json.loads(self.out.getvalue())["servers"]}
         wanted = {
             "b:1": "it runs a release before 0.5; upgrade it",
-            "c:1": "its admin port is not known; give it an admin_port",
+            "c:1": "its admin port is closed to this host; purge it there, or set http_bind_ip",
         }
         self.assertEqual(problems, {"a:1": "", **wanted})

@@ -192,7 +192,7 @@ class RaftNode(Service):
         self._forwarder.is_too_early = self.keyed.is_too_early
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
         snapshots.on_restored = self._restored
-        self.purger = Purger(server, snapshots, store)
+        self.purger = Purger(server, snapshots, store, self.catch_up)
         propose, end_reads = self.propose_check_entry, self.end_reads
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads

@@ -374,23 +374,37 @@ class AdminClient:
     async def _snapshot(self, server: str | None) -> Answer:
         return await self._held_open(await self._admin_port_of(server), "/v1/snapshot", {})
 
-    def members_to_purge(self, server: str | None) -> Deferred[tuple[int, list[Answer]]]:
-        """Fires with an index that covers all acknowledged writes, and with all members, or only with `server`."""
-        return Deferred.fromCoroutine(self._members_to_purge(server))
+    def purge(self, server: str | None = None) -> Deferred[list[Answer]]:
+        """
+        Let each member, or only `server`, keep nothing but a new snapshot. See docs/erase.md.
 
-    async def _members_to_purge(self, server: str | None) -> tuple[int, list[Answer]]:
-        index = (await self._at_leader("/v1/read_index", {}))["index"]
-        members = (await self._get(self.last_asked, "/v1/members"))["members"]
-        for member in members:
-            is_asked = member["link"] == "this server"
-            member["admin_address"] = self.last_asked if is_asked else read_address(member["admin_address"])
-        leader = next((member for member in members if member["is_leader"]), None)
-        return index, members if server is None else [_member(members, server, leader)]
+        Fires with an item for each of them. Its `problem` is empty if that member was purged.
+        """
+        return Deferred.fromCoroutine(self._purge(server))
 
-    def purge(self, admin_address: str, at_least: int) -> Deferred[Answer]:
-        """Let the server with this admin port keep only a new snapshot. See `Operations.purge`."""
-        body = {"purge": True, "at_least": at_least}
-        return Deferred.fromCoroutine(self._held_open(admin_address, "/v1/snapshot", body))
+    async def _purge(self, server: str | None) -> list[Answer]:
+        members = (await self._members())["members"]
+        asked = self.last_asked
+        if server is not None:
+            members = [_member(members, server, next((each for each in members if each["is_leader"]), None))]
+        # One at a time, so that the others serve at full speed. The leader keeps its log until the followers have it.
+        return [await self._purge_one(each, asked) for each in sorted(members, key=lambda each: each["is_leader"])]
+
+    async def _purge_one(self, member: Answer, asked: str) -> Answer:
+        """:param asked: the admin port that has listed this member."""
+        result = {"server_id": member["server_id"], "last_index": None, "bytes": None, "set_aside": [], "problem": ""}
+        if member["link"] not in ("connected", "this server"):
+            return result | {"problem": "it is down, or cut off from the others"}
+        address = asked if member["link"] == "this server" else read_address(member["admin_address"])
+        if address is None:
+            return result | {"problem": "its admin port is closed to this host; purge it there, or set http_bind_ip"}
+        try:
+            answer = await self._held_open(address, "/v1/snapshot", {"purge": True})
+        except TxraftError as error:
+            is_old = isinstance(error, ErrorResponse) and error.code == "bad_request"
+            problem = "it runs a release before 0.5; upgrade it" if is_old else problem_in(error).message
+            return result | {"problem": problem}
+        return result | {name: answer[name] for name in ("last_index", "bytes", "set_aside")}
 
     # -- choose the server
 

@@ -196,7 +196,7 @@ ROUTES = (
         "snapshot",
         "Take a snapshot on this server. The response comes when the snapshot is on disk.",
         answers.Snapshot,
-        lambda ops, body: ops.purge(body.get("at_least")) if body["purge"] else ops.snapshot(),
+        lambda ops, body: ops.purge() if body["purge"] else ops.snapshot(),
         schema.TakeSnapshot,
     ),
     Route(

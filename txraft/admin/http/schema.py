@@ -86,7 +86,6 @@ class Backup(Fields):
 
 class TakeSnapshot(Fields):
     purge: Annotated[bool, about("then delete the older snapshots and the log before this request")] = False
-    at_least: Annotated[Index, about("with purge: the leader's read index, as for a backup")] | UnsetType = UNSET
 
 
 class ChangeUser(Fields, kw_only=True):

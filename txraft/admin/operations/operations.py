@@ -279,14 +279,13 @@ class Operations:
         before = self.node.status().snapshots.taking.taken
         return self.node.take_snapshot().addCallbacks(self._snapshot, _no_snapshot, (before,))
 
-    def purge(self, at_least: int | None = None) -> Deferred[Answer]:
-        """Take a snapshot, and delete what is older. Fires like `snapshot`. For `at_least`, see `backup`."""
+    def purge(self) -> Deferred[Answer]:
+        """Take a snapshot, and delete what is older. Fires like `snapshot`."""
 
         async def purge() -> Answer:
             before = self.node.status().snapshots.taking.taken
-            index = (await self.read_index())["index"] if at_least is None else at_least
             try:
-                purged = await self.node.purger.purge(index)
+                purged = await self.node.purger.purge()
             except StorageError as error:
                 raise SnapshotRefused(f"the purge is incomplete: {error}") from error
             return self._snapshot(purged.snapshot, before) | {"set_aside": purged.set_aside}

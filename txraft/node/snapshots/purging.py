@@ -1,7 +1,7 @@
 """
 Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
 
-1. The log goes on in a new file.
+1. The server applies all writes that were acknowledged before. Then the log goes on in a new file.
 2. When all entries of the older files are applied, the server takes a new snapshot.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
@@ -12,6 +12,7 @@ So entries that arrive meanwhile stay where they were written, and a crash leave
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import attrs
@@ -19,7 +20,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
 
 from txraft.core.raft import Raft
-from txraft.errors import SnapshotRefused
+from txraft.errors import NotLeader, SnapshotRefused
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ILogStore, IPurgeableStore, Snapshot
@@ -39,24 +40,32 @@ class Purged:
 class Purger:
     """Purges one server. A second request waits for the first."""
 
-    def __init__(self, server: LocalServer, keeper: SnapshotKeeper, store: ILogStore) -> None:
-        self._server, self._keeper = server, keeper
+    def __init__(
+        self, server: LocalServer, keeper: SnapshotKeeper, store: ILogStore, catch_up: Callable[[], Deferred[Any]]
+    ) -> None:
+        """:param catch_up: see `RaftNode.catch_up`."""
+        self._server, self._keeper, self._catch_up = server, keeper, catch_up
         self._store: Any = IPurgeableStore(store, None)
         self._lock = DeferredLock()
 
-    def purge(self, at_least: int) -> Deferred[Purged]:
+    def purge(self) -> Deferred[Purged]:
         """
-        Keep only a new snapshot that includes the entry at `at_least`, and entries that came after this call.
+        Keep only a new snapshot with all writes that were acknowledged before this call, and the later entries.
 
         Fails with `SnapshotRefused` if nothing was deleted, with `StorageError`, or like `SnapshotKeeper.take`.
         """
-        return self._lock.run(self._purge, at_least)
+        return self._lock.run(self._purge)
 
-    async def _purge(self, at_least: int) -> Purged:
+    async def _purge(self) -> Purged:
         if self._store is None:
             raise SnapshotRefused("this server has a log store of its own, which can't be purged")
         self._trusted_raft()
-        await self._keeper.when_applied(at_least)
+        try:
+            await self._catch_up()
+        except NotLeader:
+            raise SnapshotRefused(
+                "this server can't learn from a leader whether it has all writes; see `raftctl health`"
+            ) from None
         old_index = await self._store.cut()
         await self._keeper.when_applied(old_index)
         snapshot = await self._new_snapshot()
