@@ -264,7 +264,7 @@ def test_a_wrong_argument_is_named(capsys, mistake, status, message):
 
 def test_an_sqlite_file_in_the_place_of_a_backup_is_named(capsys):
     assert (run("--base", "club.sqlite"), raftctl.main(["export", "club.sqlite", "new.backup"])) == (1, 1)
-    assert capsys.readouterr().err.count("club.sqlite: this is not a backup") == 2
+    assert capsys.readouterr().err.count("It may be no backup or snapshot") == 2
 
 
 def test_a_terminal_shows_the_progress(monkeypatch):

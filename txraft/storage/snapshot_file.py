@@ -447,7 +447,9 @@ class SnapshotFileReader:
     def _decode(self, decode: Callable[[bytes], list[bytes]]) -> list[bytes] | None:
         data = self.read(self._offset, READ_BYTES)
         if not self._offset and not _MAGIC.startswith(data[HEADER_BYTES : HEADER_BYTES + len(_MAGIC)]):
-            raise DamagedSnapshot(f"{self._path}: this is not a backup or snapshot of txraft, or its start is damaged")
+            raise damaged(
+                self._path, f"offset {HEADER_BYTES} lacks txraft's mark. It may be no backup or snapshot at all"
+            )
         self._offset += len(data)
         with _as_damaged_snapshot(self._path):
             if data:
