@@ -10,6 +10,7 @@ from txraft.errors import WrongVersion
 from txraft.fingerprint import code_of
 from txraft.monitoring.health import Health
 from txraft.node.deployments import rules
+from txraft.node.state import Doubt
 from txraft.testing.world import server as simulated
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
@@ -296,6 +297,17 @@ def test_a_server_that_was_down_gives_up_a_snapshot_from_before_the_operators_ch
     world.start("s3", capped)
     world.wait(lambda: world.serves("s3"))
     assert world.cluster.servers["s3"].machine.machine.total == 1020
+
+
+def test_the_operator_can_accept_a_state_that_only_its_snapshot_leaves_unconfirmed():
+    world = with_a_past(size=1, has_copies=False)
+    world.stop("s1")
+    world.start("s1", capped, **ACCEPT_CAPPED)
+    node = world.node("s1")
+    world.wait(lambda: node.raft.is_restored)
+    # As after a claim of entries that this snapshot has.
+    node._state.suspect(node._state.origin, Doubt.SOURCE)
+    assert world.sell(0) == 5020
 
 
 # -- libraries

@@ -155,9 +155,10 @@ class Replays:
         if self._codes_from(first_index)[0].fingerprint == state.fingerprint:
             # This code's timers have left no mark.
             return first_index
-        runs = raft.log.runs(first_index, state.doubt_index)
+        doubt_index = max(first_index, state.doubt_index)
+        runs = raft.log.runs(first_index, doubt_index)
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
-        return next(calls, state.doubt_index)
+        return next(calls, doubt_index)
 
     def _ended(self, outcome: object, code: Activate, ignores_libraries: bool) -> None:
         self._child, self.problem = None, ""

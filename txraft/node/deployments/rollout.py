@@ -150,7 +150,7 @@ class Deployments:
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
-            may_accept=self._is_accepted and 0 < state.changed_index <= self._accepted_index,
+            may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
             has_waited=self._waited_s >= rules.LIBRARY_WAIT_S,
         )
 

@@ -2,4 +2,4 @@
 
 from txraft.compat.moved import also_has_names_of
 
-also_has_names_of(__name__, "txraft.typed.versions.schemas")
+also_has_names_of(__name__, "txraft.typed.versions.schemas", "txraft.typed.calls.prefixes")
