@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import signal
 import sys
 import types
@@ -80,8 +81,8 @@ def test_ctrl_c_under_load_and_an_edit_keep_the_balance(tmp_path, stack, nodes):
     assert "--skip-failing" not in dev.output and "The cluster is ready" not in dev.output
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_a_refusal_after_a_kill_says_how_to_go_on(tmp_path, stack, nodes, monkeypatch):
+@pytest.mark.parametrize("nodes", [pytest.param(1, marks=pytest.mark.soak), 3])
+def test_a_refusal_after_a_kill_without_the_old_code_says_how_to_go_on(tmp_path, stack, nodes, monkeypatch):
     monkeypatch.setenv("SLOW_STOP_S", "0.1")
     dev = Dev(tmp_path, stack, nodes)
     dev.start(OLD)
@@ -97,6 +98,8 @@ def test_a_refusal_after_a_kill_says_how_to_go_on(tmp_path, stack, nodes, monkey
             dev.ctrl_c()
     assert dev.wait() == 1
 
+    for folder in [*tmp_path.rglob("kept-source")]:
+        shutil.rmtree(folder)
     dev.start(LIMITED)
     assert dev.wait() == 1
     assert "Start the old code once" in dev.output and dev.output.endswith(AFRESH)

@@ -152,6 +152,7 @@ def test_a_refusal_reaches_the_program_and_names_the_keyword(tmp_path, stack):
     program.run(OLD, "-c", ASYNCIO, "{}")
     deposit_5020(program)
     program.kill()
+    program.lose_kept_source()
     (program.directory / "bank.py").write_text(LIMITED)
     error = run([sys.executable, "-B", "-c", ASYNCIO, "{}"], program.directory).stderr.splitlines()[-1]
     assert re.match(

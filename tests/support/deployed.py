@@ -36,7 +36,7 @@ class Deployed:
     client_port: int
     http_port: int
     process: object = None
-    paths: tuple = ()
+    paths: tuple = attrs.field(default=(), kw_only=True)
 
     @property
     def server_id(self):

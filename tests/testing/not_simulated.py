@@ -29,6 +29,7 @@ OUTSIDE = {
     "M21": "needs a founder that never ran, its removal, and another founder with an empty disk, all at once; "
     "few seeds reach this case, see tests/node/test_removals.py",
     "M24": "servers are recovered and restored while they are stopped; see tests/parts/test_floor.py",
+    "S16": "simulated operators don't purge; see tests/storage/test_purge.py and tests/admin/test_purge_command.py",
     "C05": "a leader has no lease; it confirms each read with a quorum",
     "C06": "a leader has no lease; it confirms each read with a quorum",
     "C11": "a forwarded request makes one hop, so no loop can be reached; tests/node/test_forwarding.py tests "

@@ -33,8 +33,8 @@ Job = Callable[[Callable[[], None]], bytes | None]
 LOCK_TESTS_S = (0.005, 0.005, 0.01, 0.01, 0.02, 1.0)
 """How long a child may take to test its locks, in each attempt. The parent waits for all but the last."""
 
-_START_S = 0.05
-"""How much longer the parent waits, since a busy host may not run the child at once."""
+_START_S = 1.0
+"""How much longer the parent waits if a busy host doesn't run the child. One that dies later can't be replaced."""
 _ALIVE_S = 0.05
 _REAP_S = 0.01
 _REPORT_FD = 3
