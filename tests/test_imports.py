@@ -82,7 +82,8 @@ RULES = {
     "server.machine_files server.plan storage.files storage.writer typed util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
-    "server.assembly": "admin api config errors fingerprint frontend interfaces monitoring net node server storage",
+    "server.assembly": "admin api config errors fingerprint frontend interfaces "
+    "machine_extras monitoring net node server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed unfinished",
     "testing": "compat config.plugins core errors formats interfaces machine_extras net node seams sessions storage "
     "typed",

@@ -71,6 +71,7 @@ def test_a_single_server_takes_an_edit_after_a_crash_with_each_acknowledged_writ
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_without_a_copy_a_single_server_refuses_and_the_override_accepts_one_code_only(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1)
     deposit_5020(server)
@@ -266,6 +267,7 @@ def install_rates(server, factor):
 
 
 @pytest.mark.long
+@pytest.mark.soak
 def test_a_library_that_is_upgraded_host_by_host_is_a_deployment(tmp_path, stack):
     *others, last = servers = deploy(tmp_path, stack, source=WITH_LIBRARY, prepare=lambda each: install_rates(each, 1))
     for server in others:
@@ -287,7 +289,8 @@ WITH_ENVIRONMENT = "import pathlib\n" + OLD.replace(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [1, 3])
 def test_a_replay_that_differs_takes_another_servers_state_or_raises_an_alarm(tmp_path, stack, count):
     def set_limit(server, limit=1000):
         (server.directory / "limit").write_text(str(limit))

@@ -20,7 +20,7 @@ import pickle, random
 from datetime import timedelta
 from txraft import Machine
 from txraft.parts import Locks, Schedule
-from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 class OwnLocks(Locks):

@@ -23,7 +23,8 @@ from txraft.typed.model.stores import fingerprinted
 pytestmark = pytest.mark.process
 
 BROKEN = "raise SystemExit('a file of today has run')"
-IN_CHILD = "__import__('sys').argv == ['-c']"
+IN_CHILD = "(__import__('sys').argv == ['-c'] and 'pytest' not in __import__('sys').modules)"
+"""A worker of pytest-xdist has these arguments, too."""
 
 
 async def replay_all(server, machine, snapshot=None):

@@ -30,6 +30,7 @@ from txraft.errors import CannotStart, ConfigError
 from txraft.fingerprint import code_of
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.machine_extras import extras_of
 from txraft.monitoring.monitor import Monitor
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import own_files
@@ -44,7 +45,6 @@ from txraft.node.identity import restored_alone
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import Forker
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
-from txraft.server.new_version import check_new_version
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
 from txraft.server.renewal import Renewal
@@ -104,7 +104,8 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
     try:
-        machine, skipped = plugin.build(config.machine_options), check_new_version(plan)
+        machine = plugin.build(config.machine_options)
+        skipped = _check_new_version(plan, machine)
         rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
         plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
@@ -152,13 +153,22 @@ def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: 
         forker = HoldingForker(reactor, CHILD_SILENCE_S, files) if hasattr(os, "fork") else None
         (check := IndexCheck(reactor, files, forker)).setServiceParent(service)
         node.checks.append(check.reasons)
-    if not (getattr(machine, "code", None) or code_of(type(machine))):
+    if not (extras_of(machine).code or code_of(type(machine))):
         return [service]
     # Imported only if needed: txraft's own machines have no source to keep.
     from txraft.server.kept_source.service import around_node
 
     before, after = around_node(plan, machine, node, reactor)
     return [*before, service, *after]
+
+
+def _check_new_version(plan: Plan, machine: IStateMachine) -> list[str]:
+    """See `check_new_version`. Only a server with a typed machine imports that."""
+    if extras_of(machine).running_class is None:
+        return []
+    from txraft.server.new_version import check_new_version
+
+    return check_new_version(plan)
 
 
 def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:
@@ -291,7 +301,7 @@ def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) 
     :raises ConfigError: the machine isn't a typed one, or lacks one of `api_parts`.
     """
     # The key-value store loads none of these modules.
-    if config.api_port is None and not hasattr(machine, "running_class"):
+    if config.api_port is None and extras_of(machine).running_class is None:
         return
     from txraft.api.port import Api, can_serve, listen
 

@@ -44,7 +44,7 @@ class Table(msgspec.Struct, frozen=True):
 
 def database_path(machine: object) -> str | None:
     """Return the path of the active version's `Database`, such as `db`; None if there is none."""
-    transactions = getattr(machine, "transactions", None) if hasattr(machine, "txraft_files") else None
+    transactions = getattr(machine, "transactions", None) if getattr(machine, "txraft_files", None) else None
     return None if transactions is None else str(transactions.path)
 
 
