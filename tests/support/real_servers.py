@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import pathlib
 import re
 import signal
 import subprocess
 import threading
+from collections.abc import Iterator
 
 import attrs
 from twisted.internet.task import Clock
@@ -117,22 +119,22 @@ class Writer:
         self._thread.start()
 
     def _work(self) -> None:
-        number = 0
+        # A broken connection must not make the numbers repeat: a second write would hide the loss of the first.
+        numbers = itertools.count(1)
         while not self._stopping.is_set():
             for server in self._servers:
                 with contextlib.suppress(OSError):
-                    number = self._write_to(server.client_port, number)
+                    self._write_to(server.client_port, numbers)
 
-    def _write_to(self, port: int, number: int) -> int:
+    def _write_to(self, port: int, numbers: Iterator[int]) -> None:
         with connected(port, timeout=5) as connection, connection.makefile("rb") as file:
             while not self._stopping.is_set():
-                number += 1
+                number = next(numbers)
                 connection.sendall(b"set key%d value%d\r\n" % (number, number))
                 answer = file.readline()
                 if not answer.startswith(b"OK"):
                     break
                 self.acknowledged.append(number)
-        return number
 
     def has_gone_on(self, count: int = 30) -> None:
         """Wait until so many more writes have been acknowledged."""
