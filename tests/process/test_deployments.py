@@ -298,9 +298,13 @@ def test_a_replay_that_differs_takes_another_servers_state_or_raises_an_alarm(tm
     first, *_ = servers = deploy(tmp_path, stack, count, WITH_ENVIRONMENT, prepare=set_limit)
     with client_of(*servers) as bank:
         assert bank.deposit("ann", 20) == 20
-    status = lambda: json.loads(first.get("/v1/status")[1])  # noqa: E731
-    deposit_index = status()["applied_index"]
-    wait_until(lambda: (found := status()["comparison"])["index"] > deposit_index and found["equal"], "a digest")
+        deposit_index = max(json.loads(server.get("/v1/status")[1])["applied_index"] for server in servers)
+
+    def has_all_digests(server):
+        found = json.loads(server.get("/v1/status")[1])["comparison"]
+        return found["index"] > deposit_index and len(found["equal"]) == count
+
+    wait_until(lambda: all(map(has_all_digests, servers)), "each server has its digest in its log")
     for server in servers:
         server.kill()
     for server in servers[:2]:
