@@ -1,5 +1,5 @@
 """
-Processes that make typed calls when they are told to. Both txraft and PySyncObj are measured through them.
+Processes that make typed calls when they are told to. txraft, PySyncObj and Postgres are measured through them.
 
 Such a process reads a line with the number of calls, and how many to keep in flight. It prints its `Result` as JSON, or
 `null` if it is a server that doesn't lead.
@@ -7,13 +7,14 @@ Such a process reads a line with the number of calls, and how many to keep in fl
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import pathlib
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import attrs
 import servers
@@ -28,25 +29,42 @@ class Callers:
     others: Sequence[subprocess.Popen[bytes]] = ()
 
     def closed_loop(self, operations: int, in_flight: int) -> Result:
-        """Make `operations` deposits. Each result is followed by a new call."""
+        """Make `operations` calls. Each result is followed by a new call."""
         deadline = time.monotonic() + servers.DEADLINE_S
         while time.monotonic() < deadline:
             for process in self.processes:
                 everyone = [process, *(other for other in (*self.processes, *self.others) if other is not process)]
                 with servers.cpu_times(everyone) as cpu_s:
-                    answer = _ask(process, f"{operations} {in_flight}")
+                    answer = ask(process, f"{operations} {in_flight}")
                 if facts := json.loads(answer):
                     return attrs.evolve(Result(**facts), cpu_s=cpu_s)
             time.sleep(0.05)
         raise TimeoutError("no caller has found a leader")
 
 
-def _ask(process: subprocess.Popen[str], line: str) -> str:
+def ask(process: subprocess.Popen[str], line: str) -> str:
+    """Send a line to a caller, and return its answer."""
     assert process.stdin and process.stdout
     print(line, file=process.stdin, flush=True)
     if not (answer := process.stdout.readline()):
         raise RuntimeError(f"a caller has ended with status {process.wait()}: {process.args!r}")
     return answer
+
+
+async def closed_loop(call: Callable[[int, int], Awaitable[object]], operations: int, in_flight: int) -> Result:
+    """In a caller, make the calls. Each gets the number of its lane, which is below `in_flight`, and its own number."""
+    latencies: list[float] = []
+    numbers = iter(range(operations))
+
+    async def one_by_one(lane: int) -> None:
+        for number in numbers:
+            began = time.perf_counter()
+            await call(lane, number)
+            latencies.append(time.perf_counter() - began)
+
+    began = time.perf_counter()
+    await asyncio.gather(*map(one_by_one, range(in_flight)))
+    return Result(operations, time.perf_counter() - began, sorted(latencies))
 
 
 def answer(result: Result | None) -> None:

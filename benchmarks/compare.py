@@ -1,5 +1,5 @@
 """
-Compares txraft with etcd, PySyncObj or another version of itself: python benchmarks/compare.py [row ...]
+Compares txraft with PySyncObj, Postgres, etcd or its earlier self: python benchmarks/compare.py [row ...]
 
 Both clusters get their load by turns. The ratio is the median of these pairs. Quote that: the other numbers depend on
 the host and its load. See docs/speed.md for what has to be installed.
@@ -22,6 +22,8 @@ from typing import Any
 
 import attrs
 import calls
+import orders
+import postgres
 import servers
 from callers import Callers
 from load import Result, joined
@@ -70,6 +72,13 @@ def lasting(seconds: float, run: Callable[[int], Result], operations: int) -> Tu
         return last
 
     return turn
+
+
+def calling(callers: Callers, in_flight: int, seconds: float) -> Turn:
+    """Return a turn of typed calls, orders or reads."""
+    # The first call waits for an election.
+    callers.closed_loop(1, 1)
+    return lasting(seconds, functools.partial(callers.closed_loop, in_flight=in_flight), in_flight)
 
 
 def measure(store: Store, load: Load) -> Result:
@@ -142,7 +151,7 @@ class CallRow:
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
         with calls.embedded(checkout, self.syncs) if self.is_embedded else calls.remote(checkout) as callers:
-            yield self._turn(callers, seconds)
+            yield calling(callers, self.in_flight, seconds)
 
     @contextlib.contextmanager
     def peer(self, seconds: float) -> Iterator[Turn]:
@@ -151,17 +160,37 @@ class CallRow:
         def turn(settings: dict[str, Any]) -> Result:
             # A new cluster for each turn: with these settings, idle servers would take much CPU time from txraft.
             with syncobj.cluster(settings, self.syncs) as callers:
-                return self._turn(callers, seconds)()
+                return calling(callers, self.in_flight, seconds)()
 
         rates = [turn(settings).rate for settings in syncobj.SETTINGS]
         best = syncobj.SETTINGS[rates.index(max(rates))]
         print(f"    PySyncObj's settings reach {', '.join(f'{rate:,.0f}' for rate in rates)} ops/s; the best: {best}")
         yield functools.partial(turn, best)
 
-    def _turn(self, callers: Callers, seconds: float) -> Turn:
-        # The first call waits for an election.
-        callers.closed_loop(1, 1)
-        return lasting(seconds, functools.partial(callers.closed_loop, in_flight=self.in_flight), self.in_flight)
+
+@attrs.frozen
+class OrderRow:
+    """
+    Orders or reads of them, beside Postgres with two standbys. Both callers are in a process of their own.
+
+    :ivar form: how Postgres gets an order, as one "statement" or as a "transaction" of four.
+    """
+
+    name: str
+    in_flight: int
+    form: str = "statement"
+    load: str = "order"
+    peer_name = "Postgres"
+
+    @contextlib.contextmanager
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
+        with orders.in_txraft(checkout, self.load) as callers:
+            yield calling(callers, self.in_flight, seconds)
+
+    @contextlib.contextmanager
+    def peer(self, seconds: float) -> Iterator[Turn]:
+        with orders.in_postgres(self.form, self.load, self.in_flight) as callers:
+            yield calling(callers, self.in_flight, seconds)
 
 
 class FailOver:
@@ -189,13 +218,18 @@ class FailOver:
         return Result(1, seconds, [seconds])
 
 
-Row = StoreRow | CallRow | FailOver
+Row = StoreRow | CallRow | OrderRow | FailOver
 ROWS: dict[str, Row] = {
     "embedded": CallRow("256 embedded calls in flight", 256),
     "calls": CallRow("256 calls in flight, from another process", 256, is_embedded=False),
     "unsynced": CallRow("256 embedded calls in flight, without syncs", 256, syncs=False),
     "embedded-call": CallRow("one embedded call in flight", 1),
     "call": CallRow("one call in flight, from another process", 1, is_embedded=False),
+    "order": OrderRow("one order in flight, as one statement", 1),
+    "transaction": OrderRow("one order in flight, as a transaction", 1, "transaction"),
+    "orders": OrderRow("64 orders in flight, as one statement each", 64),
+    "transactions": OrderRow("64 orders in flight, as transactions", 64, "transaction"),
+    "by-key": OrderRow("one read by key in flight", 1, load="read"),
     "write": StoreRow("one write in flight", Load(200)),
     "follower": StoreRow("one write in flight, at a follower", Load(200, at_follower=True)),
     "snapshot": StoreRow(
@@ -236,10 +270,14 @@ def compare(row: Row, options: argparse.Namespace) -> float | None:
 
 
 def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
-    """Draw a bar for each of these rows: typed calls above, and the key-value store below."""
+    """Draw a bar for each of these rows, in one panel for each peer."""
     import matplotlib.figure
 
-    titles = {"PySyncObj": "Typed calls, as a multiple of PySyncObj", "etcd": "Key-value store, as a multiple of etcd"}
+    titles = {
+        "PySyncObj": "Typed calls, as a multiple of PySyncObj",
+        "Postgres": "Rows and jobs, as a multiple of Postgres",
+        "etcd": "Key-value store, as a multiple of etcd",
+    }
     groups = {
         title: shown
         for peer, title in titles.items()
@@ -268,7 +306,7 @@ def _checkout(text: str) -> pathlib.Path:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compare txraft with etcd, PySyncObj or another version of itself.")
+    parser = argparse.ArgumentParser(description="Compare txraft with its peers, or with another version of itself.")
     add, path = parser.add_argument, pathlib.Path
     add("row", nargs="*", help=f"any of {', '.join(ROWS)}; default: all")
     add("--turns", type=int, default=7, help="how many pairs to measure for each row; default: 7")
@@ -287,15 +325,18 @@ def _options() -> argparse.Namespace:
     if not 0 < options.seconds <= 10:
         parser.error(f"--seconds is {options.seconds}; use more than 0, and at most 10")
     if (options.chart or options.ratios) and (options.against or options.alone):
-        parser.error("--chart and --ratios are for etcd and PySyncObj; leave out --against and --alone")
+        parser.error("--chart and --ratios are for the peers; leave out --against and --alone")
     return options
 
 
 def main() -> None:
     options = _options()
     rows = {key: ROWS[key] for key in options.row or ROWS}
-    if not (options.against or options.alone) and any(row.peer_name == "etcd" for row in rows.values()):
+    peers = set() if options.against or options.alone else {row.peer_name for row in rows.values()}
+    if "etcd" in peers:
         etcd_client()
+    if "Postgres" in peers:
+        postgres.programs()
     ratios = json.loads(options.ratios.read_text()) if options.ratios and options.ratios.exists() else {}
     for key, row in rows.items():
         ratios[key] = compare(row, options)

@@ -1,0 +1,138 @@
+"""
+Places orders and reads them, in txraft with an `AsyncClient` or in Postgres with asyncpg. `compare.py` measures them.
+
+An order is a row with an index and a job, in one transaction. Each caller is a process that runs this file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import pathlib
+import sys
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import callers
+import postgres
+import servers
+from shop import Shop
+
+from txraft.client import AsyncClient
+
+FILLING = 1000
+"""How many orders exist before the first read."""
+TABLES = """
+    CREATE TABLE orders (id bigserial PRIMARY KEY, customer text NOT NULL, amount bigint NOT NULL);
+    CREATE INDEX by_customer ON orders (customer);
+    CREATE TABLE mails (id bigserial PRIMARY KEY, payload text NOT NULL);
+"""
+ORDER = "INSERT INTO orders (customer, amount) VALUES ($1, $2) RETURNING id"
+
+
+class InTxraft:
+    """All calls in flight share one client, and so one connection."""
+
+    def __init__(self, client: AsyncClient[Shop]) -> None:
+        self._client = client
+
+    async def order(self, lane: int, customer: str) -> object:
+        return await self._client.call(Shop.order, customer, 20)
+
+    async def find(self, lane: int, id: int) -> Any:
+        return await self._client.call(Shop.find, id)
+
+    async def counts(self) -> Any:
+        return await self._client.call(Shop.counts)
+
+
+class InOneStatement:
+    """Each call in flight has a connection of its own, which stays open. asyncpg prepares each statement once."""
+
+    def __init__(self, connections: list[Any]) -> None:
+        self._connections = connections
+
+    async def order(self, lane: int, customer: str) -> object:
+        sql = f"WITH mail AS (INSERT INTO mails (payload) VALUES ($3)) {ORDER}"
+        return await self._connections[lane].fetchval(sql, customer, 20, f"Thank you, {customer}")
+
+    async def find(self, lane: int, id: int) -> Any:
+        return await self._connections[lane].fetchrow("SELECT customer, amount FROM orders WHERE id = $1", id)
+
+    async def counts(self) -> Any:
+        return await self._connections[0].fetchrow("SELECT (SELECT count(*) FROM orders), count(*) FROM mails")
+
+
+class InTransaction(InOneStatement):
+    """BEGIN, two INSERTs and COMMIT, as most programs write it."""
+
+    async def order(self, lane: int, customer: str) -> object:
+        connection = self._connections[lane]
+        async with connection.transaction():
+            id = await connection.fetchval(ORDER, customer, 20)
+            await connection.execute("INSERT INTO mails (payload) VALUES ($1)", f"Thank you, {customer}")
+        return id
+
+
+@contextlib.contextmanager
+def in_txraft(checkout: pathlib.Path, load: str) -> Iterator[callers.Callers]:
+    """Start three servers, and a client in a fourth process. `load` is "order" or "read"."""
+    with servers.cluster(settings="state_machine=shop:Shop", port_key="client_port", checkout=checkout) as cluster:
+        addresses = ",".join(f"127.0.0.1:{server.port}" for server in cluster)
+        yield from _calling(["txraft", addresses, load, "1"], [server.process for server in cluster], checkout)
+
+
+@contextlib.contextmanager
+def in_postgres(form: str, load: str, in_flight: int) -> Iterator[callers.Callers]:
+    """Do the same with Postgres. `form` is "statement" or "transaction"."""
+    with postgres.cluster() as cluster:
+        yield from _calling([form, cluster.url, load, str(in_flight)], cluster.processes, servers.ROOT)
+
+
+def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) -> Iterator[callers.Callers]:
+    """Yield the caller. Afterwards, check that each of its orders has one row and one job."""
+    with callers.running(__file__, [arguments], checkout) as [client]:
+        yield callers.Callers([client], others)
+        placed, rows, jobs = json.loads(callers.ask(client, "count"))
+        if not placed == rows == jobs:
+            raise RuntimeError(f"after {placed} orders, there are {rows} rows and {jobs} jobs ({arguments[0]})")
+
+
+@contextlib.asynccontextmanager
+async def _connected(form: str, where: str, lanes: int) -> AsyncIterator[InTxraft | InOneStatement]:
+    if form == "txraft":
+        async with AsyncClient(Shop, where) as client:
+            yield InTxraft(client)
+        return
+    import asyncpg
+
+    connections = [await asyncpg.connect(where) for _ in range(lanes)]
+    await connections[0].execute(TABLES)
+    yield (InTransaction if form == "transaction" else InOneStatement)(connections)
+
+
+async def _main(form: str, where: str, load: str, lanes: str) -> None:
+    placed = 0
+
+    async def order(lane: int, number: int) -> None:
+        nonlocal placed
+        await shop.order(lane, f"customer {number % 1000}")
+        placed += 1
+
+    async def read(lane: int, number: int) -> None:
+        row = await shop.find(lane, number % FILLING + 1)
+        assert row[1] == 20
+
+    async with _connected(form, where, int(lanes)) as shop:
+        if load == "read":
+            await callers.closed_loop(order, FILLING, 1)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            if line == "count\n":
+                print(json.dumps([placed, *await shop.counts()]), flush=True)
+            else:
+                callers.answer(await callers.closed_loop(read if load == "read" else order, *map(int, line.split())))
+
+
+if __name__ == "__main__":
+    asyncio.run(_main(*sys.argv[1:]))
