@@ -1,6 +1,7 @@
 """A command with an idempotency key is applied once, in a simulated cluster."""
 
 import contextlib
+import hashlib
 from functools import partial
 
 import attrs
@@ -16,6 +17,7 @@ from txraft.errors import AnswerNotKept, NotAllowed, NotLeader, OutcomeUnknown, 
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.sessions import idempotency
 from txraft.sessions.idempotency import KeyedCommand, KeyReused, TooManyKeys, hash_of
+from txraft.sessions.results import encode_answer
 from txraft.sessions.table import SessionTable, decode_entry
 from txraft.sessions.users import ChangeKind, UserChange
 from txraft.testing.checks.invariants import require
@@ -38,10 +40,10 @@ class Echo(RegisterMachine):
         return [b"%b %d" % (command.split()[-1], self._apply(command)[1]) for command in commands]
 
 
-def begin(node, key, command, user=""):
+def begin(node, key, command, user="", values=b""):
     waiter = Deferred()
     try:
-        node.keyed.submit(user, key, command, command, waiter)
+        node.keyed.submit(user, key, command, command, waiter, values)
     except Refusal as refusal:
         waiter.errback(refusal)
     return waiter
@@ -53,8 +55,8 @@ def finish(cluster, deferred):
     return outcome.value
 
 
-def call(cluster, key, word=b"a", user="", node=None):
-    return finish(cluster, begin(node or cluster.elect(), key, b"write k " + word, user))
+def call(cluster, key, word=b"a", user="", node=None, values=b""):
+    return finish(cluster, begin(node or cluster.elect(), key, b"write k " + word, user, values))
 
 
 def change_user(cluster, kind, name, **rights):
@@ -188,6 +190,48 @@ def test_the_leader_refuses_a_key_from_a_server_that_overlooks_an_old_member(mon
     assert not leader.sessions.idempotency.is_used
 
 
+def test_either_hash_may_match_also_after_a_restart_from_snapshots():
+    cluster, _ = started(3, Echo)
+    cluster.run(0.5)
+    assert [call(cluster, b"old"), call(cluster, b"new", values=b"v")] == [b"a 1", b"a 2"]
+    restart_from_snapshots(cluster)
+    cluster.run(1)
+    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_5}
+    retries = [(b"a", b""), (b"a", b"w"), (b"b", b"v")]
+    assert [call(cluster, b"new", word, node=follower(cluster), values=v) for word, v in retries] == [b"a 2"] * 3
+    assert call(cluster, b"old", values=b"v") == b"a 1"
+    for key, values in (b"new", b"w"), (b"new", b""), (b"old", b"v"), (b"old", b""):
+        assert isinstance(call(cluster, key, b"b", values=values), KeyReused)
+
+
+def with_a_member_of_0_4(monkeypatch, node):
+    monkeypatch.setattr(node.upgrades, "behind", lambda level: ["s9"] if level >= Level.V0_5 else [])
+
+
+def test_values_count_once_all_members_have_0_5_and_then_keep_0_4_out(monkeypatch):
+    cluster, leader = started(3, Echo)
+    cluster.run(0.5)
+    with monkeypatch.context() as patch:
+        with_a_member_of_0_4(patch, leader)
+        assert [call(cluster, b"one", node=node, values=b"v") for node in cluster.running()] == [b"a 1"] * 3
+        cluster.run(0.5)
+        assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_4}
+    assert [call(cluster, b"one", values=b"v"), call(cluster, b"two", values=b"v")] == [b"a 1", b"a 2"]
+    cluster.run(0.5)
+    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_5}
+    assert call(cluster, b"two", b"b", node=follower(cluster), values=b"v") == b"a 2"
+
+
+def test_the_leader_refuses_values_from_a_server_that_overlooks_a_member_of_0_4(monkeypatch):
+    cluster, leader = started(3, Echo, forward_timeout=500)
+    cluster.run(0.5)
+    call(cluster, b"one")
+    with_a_member_of_0_4(monkeypatch, leader)
+    monkeypatch.setattr(follower(cluster).upgrades, "all_know", lambda level: True)
+    assert isinstance(call(cluster, b"two", node=follower(cluster), values=b"v"), NotLeader | OutcomeUnknown)
+    assert not leader.sessions.idempotency.has_values
+
+
 def test_a_refusal_after_an_unknown_outcome_does_not_say_that_nothing_was_done():
     cluster, leader = started(1, Echo)
     entry = KeyedCommand("gone", bytes(16), bytes(16), 1000, 10, b"write k a").encode()
@@ -233,8 +277,8 @@ def test_a_key_outlives_a_deployment_of_changed_code(monkeypatch):
 # -- the table
 
 
-def add(table, key, elapsed_ms=0, age_ms=1000, user="", result=b"="):
-    entry = KeyedCommand(user, hash_of(key), bytes(16), age_ms, 1000, b"")
+def add(table, key, elapsed_ms=0, age_ms=1000, user="", result=b"=", values_hash=b""):
+    entry = KeyedCommand(user, hash_of(key), bytes(16), age_ms, 1000, b"", values_hash)
     assert decode_entry(entry.encode()) == entry
     return table.idempotency.apply(entry, elapsed_ms, lambda command: result)
 
@@ -275,10 +319,24 @@ def test_answers_that_differ_in_their_line_numbers_have_one_digest():
     assert len({table.idempotency.digest(lambda count: None) for table in tables}) == 1
 
 
-def test_a_cut_snapshot_or_entry_raises_a_value_error():
+def test_the_formats_of_keys_never_change():
+    tables = SessionTable(), SessionTable()
+    add(tables[0], b"one"), add(tables[1], b"one", values_hash=b"v" * 16)
+    user, key, head = b"U\0\0\0\0\7default", hash_of(b"one"), (1000).to_bytes(8) + bytes(20)
+    answer = encode_answer(b"=")
+    for table, letter, values in zip(tables, (b"i", b"j"), (b"", b"v" * 16), strict=True):
+        record = head + values + answer
+        assert [*table.chunks()] == [letter.upper() + user + letter + key + len(record).to_bytes(4) + record]
+        assert table.idempotency.digest(lambda count: None) == hashlib.blake2b(user + key + head + values).digest()
+    entry = KeyedCommand("ann", b"k" * 16, b"a" * 16, 1, 2, b"call", b"v" * 16).encode()
+    assert entry == b"j" + b"k" * 16 + b"a" * 16 + (1).to_bytes(8) + b"\0\0\0\2\3" + b"v" * 16 + b"anncall"
+
+
+@pytest.mark.parametrize("values_hash", [b"", b"v" * 16])
+def test_a_cut_snapshot_or_entry_raises_a_value_error(values_hash):
     table = SessionTable()
-    add(table, b"one")
-    [chunk], entry = table.chunks(), KeyedCommand("ann", bytes(16), bytes(16), 1, 1, b"").encode()
+    add(table, b"one", values_hash=values_hash)
+    [chunk], entry = table.chunks(), KeyedCommand("ann", bytes(16), bytes(16), 1, 1, b"", values_hash).encode()
     for length in range(1, len(chunk)):
         cut = SessionTable()
         with contextlib.suppress(ValueError):
@@ -325,7 +383,8 @@ class KeyClients(RegisterClients):
         else:
             write = Write(*self.write(key.encode(), kind.replace("again", "write")), self.answered_from, self.now_ns())
             self.writes.append(write)
-        return begin(node, write.value, write.command).addCallbacks(partial(self.answered, write), self.failed)
+        begun = begin(node, write.value, write.command, values=write.value)
+        return begun.addCallbacks(partial(self.answered, write), self.failed)
 
     def answered(self, write, answer):
         if write.answer is None:

@@ -26,7 +26,8 @@ from txraft.errors import ConfigError, NotLeader
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
-from txraft.typed.json.json_calls import WrongArguments, call_from_json
+from txraft.typed.json.identities import identity_of_values
+from txraft.typed.json.json_calls import WrongArguments, call_from_values, values_from_json
 from txraft.typed.json.json_values import dumps
 from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
@@ -213,7 +214,8 @@ class Api:
         if method.is_command and not user.may_write:
             raise Problem(Kind.FORBIDDEN, f"the user {user.name} may only read")
         arguments = arguments_of(exchange, method, query)
-        call = call_from_json(method, arguments)
+        values = values_from_json(method, arguments)
+        call = call_from_values(method, values)
         if _wants_events(exchange, method):
             Watch(exchange, method, user, self._later).start(call)
             return
@@ -225,7 +227,8 @@ class Api:
             # It isn't repeated after a change of the leader, so it runs at most once.
             self._host.submit(call, answer)
         else:
-            self._host.submit_with_key(user.name, key, identity_of(method, arguments), call, answer)
+            written, meant = identity_of(method, arguments), identity_of_values(method, values)
+            self._host.submit_with_key(user.name, key, written, call, answer, meant)
         exchange.is_submitted = True
 
     def _require_no_repetition(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:

@@ -30,7 +30,7 @@ class Kind(enum.Enum):
     ANSWER_NOT_KEPT = 410, "The command was executed before, and its answer is gone"
     TOO_LARGE = 413, "The request is too large"
     NOT_JSON = 415, "The body must be JSON"
-    KEY_REUSED = 422, "The idempotency key belongs to another call"
+    KEY_REUSED = 422, "Another command with this idempotency key has run"
     TOO_MANY_KEYS = 429, "The user has too many idempotency keys"
     HEADERS_TOO_LARGE = 431, "The URL or the headers are too long"
     WRONG_RESULT = 500, "The method has run, and its result doesn't fit its annotation"

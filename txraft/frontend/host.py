@@ -159,7 +159,9 @@ class Host(MultiService):
 
         return Deferred.fromCoroutine(next_answer())
 
-    def submit_with_key(self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter) -> None:
+    def submit_with_key(
+        self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""
+    ) -> None:
         """
         Do what `submit` does, but apply the command only once, however often any server gets it with this key.
 
@@ -167,9 +169,10 @@ class Host(MultiService):
 
         :param user: the name of the user that the key belongs to; empty for a client that hasn't logged in.
         :param arguments: what must be the same in each repetition.
+        :param values: if these are the same, `arguments` may differ. They count once all members have release 0.5.
         :raises Refusal: nothing was done. It is `UpgradePending` while a member may have a release before 0.4.
         """
-        self._node.keyed.submit(user, key, arguments, command, waiter)
+        self._node.keyed.submit(user, key, arguments, command, waiter, values)
 
     def has_key(self, user: str, key: bytes) -> bool:
         """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""

@@ -11,6 +11,10 @@ entries, and no decision depends on an answer: other code, or another Python, ma
 
     "i"  16 bytes hash of the key, 16 hash of the arguments, 8 age in ms, 4 max_keys, 1 length of the user's name; then
          the name, which is empty for a client that hasn't logged in, and the command
+    "j"  the same, from `Level.V0_5` on, with 16 bytes hash of the values before the name
+
+The hash of the arguments stands for what the client has written, and that of the values for what the method gets. A
+repetition must match one of them. Neither is enough alone: a default such as `uuid4` gives each request other values.
 
 If the command's result is bytes that begin with `?`, the machine has refused it and done nothing. Its key stays unused.
 
@@ -19,6 +23,8 @@ If the command's result is bytes that begin with `?`, the machine has refused it
     "I"  the cluster has had a key
     "U"  a user: 4 bytes generation, 1 length; then the name
     "i"  a key: 16 bytes hash, 4 length; then 8 bytes expiry, 4 generation, 16 hash of the arguments, and the answer
+    "J"  instead of "I": the cluster has had an entry "j"
+    "j"  a key of such an entry: as "i", with 16 bytes hash of the values before the answer
 """
 
 from __future__ import annotations
@@ -36,9 +42,9 @@ from txraft.errors import AnswerNotKept, NotAllowed, Refusal
 from txraft.sessions.results import NotKeepable, decode_answer, encode_answer, encode_refusal
 from txraft.sessions.users import DEFAULT, UserTable
 
-LETTER = b"i"
-_USED, _USER = b"I", b"U"
-LETTERS = (LETTER, _USED, _USER)
+LETTER, WITH_VALUES = b"i", b"j"
+_USED, _USED_WITH_VALUES, _USER = b"I", b"J", b"U"
+LETTERS = (LETTER, WITH_VALUES, _USED, _USED_WITH_VALUES, _USER)
 """How the records of this table begin in a snapshot."""
 
 PART = "idempotency keys"
@@ -55,7 +61,9 @@ KEY_BYTES = 200
 """About how much memory a key takes without its answer."""
 
 _ENTRY = struct.Struct(">c16s16sQIB")
-_HEAD = struct.Struct(">QI16s")
+_HEAD = struct.Struct(">QI16s16s")
+_NO_HASH = bytes(16)
+_SHORT_HEAD_BYTES = _HEAD.size - len(_NO_HASH)
 _ACCOUNT = struct.Struct(">cIB")
 _RECORD = struct.Struct(">c16sI")
 _TIME = struct.Struct(">Q")
@@ -65,7 +73,10 @@ class KeyReused(Refusal):
     """The key belongs to a command with other arguments. Nothing was done."""
 
     def __init__(self) -> None:
-        super().__init__("this idempotency key was used for another method or other arguments; use a new key")
+        super().__init__(
+            "the first command with this idempotency key has run, with another method or other arguments. To get its "
+            "answer, send that request again. Use a new key only if you mean a further command"
+        )
 
 
 class TooManyKeys(Refusal):
@@ -94,6 +105,7 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
 
     :ivar user: empty if the client hasn't logged in.
     :ivar max_keys: the command is refused if its key is new, and the user has so many. 0 only asks for a kept answer.
+    :ivar values_hash: empty in an entry that release 0.4 can read.
     """
 
     user: str
@@ -102,26 +114,29 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     age_ms: int
     max_keys: int
     command: bytes
+    values_hash: bytes = b""
 
     def encode(self) -> bytes:
-        name = self.user.encode()
-        head = _ENTRY.pack(LETTER, self.key_hash, self.arguments_hash, self.age_ms, self.max_keys, len(name))
-        return head + name + self.command
+        letter, name = WITH_VALUES if self.values_hash else LETTER, self.user.encode()
+        head = _ENTRY.pack(letter, self.key_hash, self.arguments_hash, self.age_ms, self.max_keys, len(name))
+        return head + self.values_hash + name + self.command
 
     @classmethod
     def decode(cls, data: bytes) -> KeyedCommand:
         """:raises ValueError: the entry is damaged."""
-        if len(data) < _ENTRY.size or len(data) < (stop := _ENTRY.size + data[_ENTRY.size - 1]):
+        start = _ENTRY.size + (len(_NO_HASH) if data[:1] == WITH_VALUES else 0)
+        if len(data) < start or len(data) < (stop := start + data[_ENTRY.size - 1]):
             raise ValueError("a command with an idempotency key is incomplete")
         _, key_hash, arguments_hash, age_ms, max_keys, _ = _ENTRY.unpack_from(data)
-        return cls(data[_ENTRY.size : stop].decode(), key_hash, arguments_hash, age_ms, max_keys, data[stop:])
+        user, values_hash = data[start:stop].decode(), data[_ENTRY.size : start]
+        return cls(user, key_hash, arguments_hash, age_ms, max_keys, data[stop:], values_hash)
 
 
 class _Account:
     """
     The keys of one user. All are plain bytes, so the garbage collector has nothing to visit.
 
-    :ivar records: `_HEAD` and the answer, by the key's hash.
+    :ivar records: `_HEAD` and the answer, by the key's hash. A key without a hash of the values has `_NO_HASH`.
     :ivar expiries: a heap with expiry and hash of each key. Servers may state different ages.
     :ivar generation: how often the user was removed. A new user of the same name gets no answer of an earlier one.
     """
@@ -156,10 +171,11 @@ class KeyTable:
     All idempotency keys of a cluster at one index of the log. `len()` returns their number.
 
     :ivar is_used: whether the cluster has ever had an entry with a key. Then release 0.3 can't read its log.
+    :ivar has_values: whether one of those entries had a hash of the values. Then release 0.4 can't either.
     """
 
     def __init__(self, users: UserTable) -> None:
-        self.is_used = False
+        self.is_used = self.has_values = False
         self._users = users
         self._accounts: OrderedDict[str, _Account] = OrderedDict()  # least recently active first
 
@@ -191,6 +207,8 @@ class KeyTable:
         :param execute: gives a new command to the state machine, and returns its result.
         """
         self.is_used = True
+        if entry.values_hash:
+            self.has_values = True
         # The server that took the request may have had an old table of users.
         user = self._users.get(entry.user) if entry.user else self._users.stranger
         if user is None or not user.may_write:
@@ -203,7 +221,8 @@ class KeyTable:
             return Failure(TooManyKeys(account.wait_ms(elapsed_ms)))
         result = execute(entry.command)
         if not (isinstance(result, bytes) and result[:1] == b"?"):
-            head = _HEAD.pack(elapsed_ms + entry.age_ms, account.generation, entry.arguments_hash)
+            hashes = entry.arguments_hash, entry.values_hash or _NO_HASH
+            head = _HEAD.pack(elapsed_ms + entry.age_ms, account.generation, *hashes)
             account.add(entry.key_hash, head + _kept(result))
         return result
 
@@ -236,7 +255,7 @@ class KeyTable:
             hashed.update(_account_record(name, account.generation))
             for key_hash, record in account.records.items():
                 progress(1)
-                hashed.update(key_hash + record[: _HEAD.size])
+                hashed.update(key_hash + record[: _HEAD.size].removesuffix(_NO_HASH))
         return hashed.digest()
 
     # -- snapshots
@@ -247,7 +266,7 @@ class KeyTable:
             (name, account.generation, account.records.copy() if is_image else account.records)
             for name, account in self._accounts.items()
         ]
-        return _records(accounts) if self.is_used else iter(())
+        return _records(accounts, self.has_values) if self.is_used else iter(())
 
     def read(self, chunk: bytes, at: int) -> int:
         """
@@ -256,7 +275,8 @@ class KeyTable:
         :raises ValueError: it is damaged. `struct.error` means the same.
         """
         self.is_used, letter = True, chunk[at : at + 1]
-        if letter == _USED:
+        self.has_values |= letter == _USED_WITH_VALUES
+        if letter in (_USED, _USED_WITH_VALUES):
             return at + 1
         layout = _ACCOUNT if letter == _USER else _RECORD
         _, field, length = layout.unpack_from(chunk, at)
@@ -268,14 +288,16 @@ class KeyTable:
             self._accounts[content.decode()] = _Account(field)
             return stop
         account = next(reversed(self._accounts.values()), None)
-        if account is None or length <= _HEAD.size or field in account.records:
+        if letter == LETTER:
+            content = content[:_SHORT_HEAD_BYTES] + _NO_HASH + content[_SHORT_HEAD_BYTES:]
+        if account is None or len(content) <= _HEAD.size or field in account.records:
             raise ValueError("an idempotency key is damaged")
         account.add(field, content)
         return stop
 
     def become(self, other: KeyTable) -> None:
         """Take over the keys of `other`, which must not be used after this."""
-        self._accounts, self.is_used = other._accounts, other.is_used
+        self._accounts, self.is_used, self.has_values = other._accounts, other.is_used, other.has_values
 
 
 def _kept(result: object) -> bytes:
@@ -287,8 +309,8 @@ def _kept(result: object) -> bytes:
 
 def _repeat(entry: KeyedCommand, record: bytes, present_generation: int) -> object:
     """Return what the client gets for a key that exists."""
-    _, generation, arguments_hash = _HEAD.unpack_from(record)
-    if arguments_hash != entry.arguments_hash:
+    _, generation, arguments_hash, values_hash = _HEAD.unpack_from(record)
+    if arguments_hash != entry.arguments_hash and values_hash != entry.values_hash:
         return Failure(KeyReused())
     if generation != present_generation:
         return Failure(AnswerNotKept("the command was executed, but its user has been removed since"))
@@ -302,9 +324,13 @@ def _account_record(name: str, generation: int) -> bytes:
     return _ACCOUNT.pack(_USER, generation, len(name.encode())) + name.encode()
 
 
-def _records(accounts: Iterable[tuple[str, int, dict[bytes, bytes]]]) -> Iterator[bytes]:
-    yield _USED
+def _records(accounts: Iterable[tuple[str, int, dict[bytes, bytes]]], has_values: bool) -> Iterator[bytes]:
+    yield _USED_WITH_VALUES if has_values else _USED
     for name, generation, records in accounts:
         yield _account_record(name, generation)
         for key_hash, record in records.items():
-            yield _RECORD.pack(LETTER, key_hash, len(record)) + record
+            if record.startswith(_NO_HASH, _SHORT_HEAD_BYTES):
+                short = record[:_SHORT_HEAD_BYTES] + record[_HEAD.size :]
+                yield _RECORD.pack(LETTER, key_hash, len(short)) + short
+            else:
+                yield _RECORD.pack(WITH_VALUES, key_hash, len(record)) + record

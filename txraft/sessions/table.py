@@ -16,6 +16,7 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "p"  the same, from `Level.V0_4` on, for a pack of calls. Each of its outcomes may be as long as an answer
     "u"  changes a user, see `txraft.sessions.users`
     "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
+    "j"  the same, from `Level.V0_5` on
 
 **The table in a snapshot.** Each session is followed by its answers. The users come first, then the
 comparisons of replicas (`txraft.sessions.comparisons`), the idempotency keys, and the least recently used session:
@@ -47,7 +48,7 @@ from txraft.sessions.comparisons import CODE_LETTER, ComparisonTable
 from txraft.sessions.comparisons import LETTER as COMPARISONS
 from txraft.sessions.idempotency import LETTER as KEYED
 from txraft.sessions.idempotency import LETTERS as OF_KEYS
-from txraft.sessions.idempotency import KeyedCommand, KeyTable
+from txraft.sessions.idempotency import WITH_VALUES, KeyedCommand, KeyTable
 from txraft.sessions.results import (
     MAX_ANSWER_BYTES,
     NotKeepable,
@@ -182,7 +183,7 @@ def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserC
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
         if kind == _PACK:
             return SessionPack((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
-    if data[:1] == KEYED:
+    if data[:1] in (KEYED, WITH_VALUES):
         return KeyedCommand.decode(data)
     if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
         nonce, max_sessions, max_answers = _OPENING.unpack_from(data, 1)

@@ -4,6 +4,9 @@ Proposes commands with an idempotency key. `txraft.sessions.idempotency` has wha
 Release 0.3 would stop at such an entry. So a server proposes one only if all members are known to have a later release.
 The leader checks that again for a forwarded one, because another server's membership may be old.
 
+Release 0.4 would stop at an entry with a hash of the values. A server leaves that hash out until `Upgrades.all_know`
+allows it, so keys work throughout an upgrade.
+
 The limit in bytes is this server's decision, since answers may differ in length between servers. At that limit, it
 appends entries that take no new key. They still get the answer to a key that exists, and they drop expired keys.
 """
@@ -23,7 +26,7 @@ from txraft.errors import Refusal, UpgradePending
 from txraft.node.local_server import LocalServer
 from txraft.node.peer_versions import Upgrades
 from txraft.node.requests.pending import Waiter
-from txraft.sessions.idempotency import LETTER, KeyedCommand, KeyTable, TooManyKeys, hash_of
+from txraft.sessions.idempotency import LETTER, WITH_VALUES, KeyedCommand, KeyTable, TooManyKeys, hash_of
 
 
 class KeyedCommands:
@@ -35,14 +38,18 @@ class KeyedCommands:
         """:param submit: see `RaftNode.submit_in_session`."""
         self._server, self._table, self._upgrades, self._submit = server, table, upgrades, submit
 
-    def submit(self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter) -> None:
+    def submit(
+        self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""
+    ) -> None:
         """See `Host.submit_with_key`."""
         if not self._table.is_used and (behind := self._behind()):
             raise UpgradePending(f"idempotency keys need txraft 0.4 everywhere; upgrade or start {', '.join(behind)}")
         settings = self._server.settings
         has_space = self.has_space(user)
         max_keys = settings.max_idempotency_keys if has_space else 0
-        entry = KeyedCommand(user, hash_of(key), hash_of(arguments), settings.idempotency_age, max_keys, command)
+        values_hash = hash_of(values) if values and self._upgrades.all_know(Level.V0_5) else b""
+        age_ms = settings.idempotency_age
+        entry = KeyedCommand(user, hash_of(key), hash_of(arguments), age_ms, max_keys, command, values_hash)
         self._submit(entry.encode(), len(command), waiter if has_space else _AtLimit(self, entry, waiter))
 
     def has_key(self, user: str, key: bytes) -> bool:
@@ -66,15 +73,18 @@ class KeyedCommands:
 
     def is_too_early(self, message: Propose) -> bool:
         """Return whether the leader must refuse another server's entries, because a member can't read one of them."""
-        if self._table.is_used:
+        if self._upgrades.active_level >= Level.V0_5:
             return False
-        entries = (entry for kind, run in message.runs if kind is EntryKind.SESSION for entry in run)
-        return any(entry[:1] == LETTER for entry in entries) and bool(self._behind())
+        letters = {entry[:1] for kind, run in message.runs if kind is EntryKind.SESSION for entry in run}
+        if WITH_VALUES in letters:
+            return not self._upgrades.all_know(Level.V0_5)
+        return LETTER in letters and not self._table.is_used and bool(self._behind())
 
     def tick(self) -> None:
-        """Keep release 0.3 out of a cluster that has had a key. Call this after each tick."""
-        if self._table.is_used and self._upgrades.active_level < Level.V0_4:
-            self._upgrades.found(Level.V0_4)
+        """Keep out the releases that can't read the keys of this cluster. Call this after each tick."""
+        level = Level.V0_5 if self._table.has_values else Level.V0_4
+        if self._table.is_used and self._upgrades.active_level < level:
+            self._upgrades.found(level)
 
 
 class _AtLimit(msgspec.Struct):

@@ -69,6 +69,11 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
     :param arguments: a JSON object with the arguments by name, best from `json_values.loads`.
     :raises WrongArguments:
     """
+    return call_from_values(method, values_from_json(method, arguments))
+
+
+def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
+    """Do the first half of `call_from_json`: return the arguments by name, with their annotated types."""
     if not isinstance(arguments, dict):
         raise WrongArguments(f"the arguments must be a JSON object with their names, for {method.signature}")
     values = {}
@@ -81,6 +86,11 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
     for each in method.parameters:
         if each.is_required and each.name not in values:
             raise WrongArguments(f"{each.name} is missing, for {method.signature}", each.name)
+    return values
+
+
+def call_from_values(method: MethodInfo, values: dict[str, Any]) -> bytes:
+    """Do the second half of `call_from_json`."""
     call = _encode(method, values)
     # If the active version lacks one of the values, the servers say so.
     return marked((method.older and narrow(method.function, call, method.older)) or call, method.mark)

@@ -1,0 +1,99 @@
+"""
+Which arguments are equal, once they have their types. A value has many spellings in JSON, but one identity.
+
+A hash of `identity_of_values` is in the log, so never change what it returns.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import decimal
+import enum
+import functools
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from txraft.typed.json.description import MethodInfo
+from txraft.typed.json.json_values import to_json
+from txraft.typed.values.records import RECORD, family_of
+
+_EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
+_SHORT = 10**18
+_EMPTY = (list, dict, set, frozenset, tuple, bytes, bytearray, str, int, float)
+"""The factories whose result is known. Another one, such as `uuid4`, may give a new default each time."""
+
+_encode = msgspec.json.Encoder().encode
+
+
+def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> bytes:
+    """
+    Return what is the same for all calls that give a method equal arguments.
+
+    It leaves out parameters and fields that have their defaults. So it stays the same when a later version adds some.
+    """
+    given = {}
+    for each in method.parameters:
+        if each.name in values:
+            value = _canonical(values[each.name])
+            if each.is_required or _encode(value) != identity(each.default):
+                given[each.name] = value
+    return _encode([method.name, sorted(given.items())])
+
+
+def identity(value: object) -> bytes:
+    """Return what is the same for equal values. `True` differs from 1, and each field of a record counts."""
+    return _encode(_canonical(value))
+
+
+def _canonical(value: Any) -> Any:
+    """Only a list or a tuple becomes an array. An object has one member, whose name says what it stands for."""
+    kind: Any = type(value)
+    if kind is str or kind is bool or value is None or (kind is int and -_SHORT < value < _SHORT):
+        return value
+    if isinstance(value, enum.Enum):
+        return _canonical(value.value)
+    if isinstance(value, int | float | Decimal):
+        return _number(Decimal(value))
+    if isinstance(value, list | tuple):
+        return [*map(_canonical, value)]
+    if isinstance(value, set | frozenset):
+        return {"set": [*map(msgspec.Raw, sorted(map(identity, value)))]}
+    if isinstance(value, Mapping):
+        pairs = (_encode([_canonical(key), _canonical(item)]) for key, item in value.items())
+        return {"dict": [*map(msgspec.Raw, sorted(pairs))]}
+    if family_of(kind) == RECORD:
+        return {"record": _fields(value)}
+    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
+        return {"instant": to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
+    return {"other": to_json(value)}
+
+
+def _number(number: Decimal) -> object:
+    if number.is_finite() and -_SHORT < number < _SHORT and number == int(number):
+        return int(number)
+    return {"number": _EXACT.to_sci_string(_EXACT.normalize(number) if number.is_finite() else number).upper()}
+
+
+def _fields(record: Any) -> list[object]:
+    kind: Any = type(record)
+    found: list[object] = [kind.__struct_config__.tag if isinstance(record, msgspec.Struct) else None]
+    for key, name, default in _layout(kind):
+        if (item := getattr(record, name, msgspec.UNSET)) is not msgspec.UNSET and (made := identity(item)) != default:
+            found += key, msgspec.Raw(made)
+    return found
+
+
+@functools.cache
+def _layout(kind: Any) -> list[tuple[str, str, bytes]]:
+    """Return each field's name in JSON, its attribute, and the identity of its default, which may be empty."""
+    found = []
+    each: Any
+    for each in msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else dataclasses.fields(kind):
+        default = each.default_factory() if each.default_factory in _EMPTY else each.default
+        is_known = not any(default is one for one in (dataclasses.MISSING, msgspec.NODEFAULT, msgspec.UNSET))
+        found.append((getattr(each, "encode_name", each.name), each.name, identity(default) if is_known else b""))
+    return sorted(found)
