@@ -7,6 +7,7 @@ import io
 import os
 import signal
 import sys
+import time
 
 import attrs
 import pytest
@@ -23,7 +24,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
-from txraft.interfaces import IStateMachine, IStateMachinePlugin
+from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
@@ -50,6 +51,8 @@ class Adder:
                 os.kill(os.getpid(), signal.SIGKILL)
             if command == b"hang":
                 signal.pause()
+            if command == b"slow":
+                time.sleep(0.6)
         return commands
 
     def snapshot(self):
@@ -94,9 +97,9 @@ class Stopped(Server):
         store._writer = store.snapshots._writer = InlineWriter()
         return store, store.open(must_exist=True)
 
-    def failing(self):
+    def failing(self, *named, tell=print, machine=Adder):
         store, recovered = self.open_offline()
-        found = failing_entries(recovered, store.snapshots, Adder)
+        found = failing_entries(recovered, store.snapshots, machine, named, tell)
         store.close()
         return found
 
@@ -125,6 +128,39 @@ def test_a_machine_that_ends_its_process_or_never_returns_is_found(monkeypatch):
         4: "the process ended with signal SIGKILL; the command is b'crash'",
         5: "it needs more than 0.5 s; the command is b'hang'",
     }
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(failing, "NAMED_PATIENCE_S", 0.2)
+
+
+def test_a_named_entry_and_its_repetition_get_little_time_and_a_slow_one_gets_any(impatient, monkeypatch):
+    monkeypatch.setattr(failing, "PATIENCE_S", 0.3)
+    told = []
+    found = Stopped(log=(OLD, commands(2, ["1", "hang", "hang", "slow"]))).failing(range(2, 4), tell=told.append)
+    assert found == dict.fromkeys([3, 4], "it needs more than 0.2 s; the command is b'hang'")
+    assert told[-1].startswith("Entry 5 has run for 0.2 s; waiting until it ends")
+
+
+def test_a_named_entry_must_be_in_the_log():
+    with pytest.raises(CannotRecover, match="log ends at entry 8, before entry 9"):
+        Stopped().failing(range(9, 10))
+
+
+@implementer(ITimedStateMachine)
+class Alarm(Adder):
+    next_timer_ms = None
+
+    def advance(self, index, time_ms, elapsed_ms):
+        raise ValueError("rings")
+
+
+def test_no_entry_is_skipped_for_a_timer_since_the_timer_would_fail_at_the_no_op():
+    timed = commands(2, ["1", "2"])
+    timed.elapsed_ms = 5
+    with pytest.raises(CannotRecover, match="at entry 2 even without a command, so in a timer: ValueError: rings"):
+        Stopped(log=(OLD, timed)).failing(machine=Alarm)
 
 
 def test_a_log_that_the_machine_carries_out_has_no_failing_entry():
@@ -161,6 +197,8 @@ def test_the_search_begins_with_the_snapshot():
     writer.commit()
     store.close()
     assert [*server.failing()] == [4]
+    with pytest.raises(CannotRecover, match="entry 3 doesn't hang: this server has a snapshot at entry 3"):
+        server.failing(range(3, 4))
 
 
 def meta_at(last_index, membership):
@@ -237,6 +275,13 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
     assert 0 < shown.index(f"entry 3 becomes a no-op. {why}") < shown.index("Type the cluster's name")
     recovered = real_store(config).open()
     assert [text for _, _, text in entries(recovered.runs)][1:4] == [b"1", b"", b"2"]
+
+
+@pytest.mark.parametrize("text", ["0", "x", "5-3", "3-", "1.5"])
+def test_the_command_refuses_what_is_no_entry(config, capsys, text):
+    with pytest.raises(SystemExit, match="2"):
+        main(["recover", "--config", str(config), "--skip-failing", text])
+    assert f"'{text}' is no entry" in capsys.readouterr().err
 
 
 def test_the_command_changes_nothing_if_no_entry_fails(config, capsys):

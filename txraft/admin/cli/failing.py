@@ -8,9 +8,13 @@ process, fill the memory, or never return.
 from __future__ import annotations
 
 import multiprocessing
+import os
 import signal
 import sys
+import threading
+import time
 from collections.abc import Callable, Collection, Container, Sequence
+from contextlib import suppress
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -23,12 +27,21 @@ from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.node.state import State, prepare
 from txraft.seams import ISnapshotStore, Recovered
+from txraft.sessions.table import decode_entry
 
 MAX_FAILING = 100
 """If a state machine fails at more entries than this, it is the wrong one or broken, and none is skipped."""
 
 PATIENCE_S = 60.0
-"""A state machine that needs longer than this for one entry has failed. In seconds."""
+"""A state machine that needs longer than this for one entry has failed, unless the operator names entries."""
+
+NAMED_PATIENCE_S = 10.0
+"""The same for an entry that the operator has named. Other entries may then take any time."""
+
+STILL_RUNS = "it needs more than"
+"""How the reason begins for an entry that may only be slow."""
+
+_LOOK_S = 0.1
 
 _MACHINE_FAILED, _CANNOT_TRY = 1, 2
 _SHOWN_BYTES = 100
@@ -39,7 +52,11 @@ class CannotRecover(TxraftError):
 
 
 def failing_entries(
-    recovered: Recovered, snapshots: ISnapshotStore, build: Callable[[], IStateMachine]
+    recovered: Recovered,
+    snapshots: ISnapshotStore,
+    build: Callable[[], IStateMachine],
+    named: Sequence[range] = (),
+    tell: Callable[[str], object] = lambda sentence: None,
 ) -> dict[int, str]:
     """
     Apply the log, and return why the state machine fails, by the index of the entry. Empty if it doesn't fail.
@@ -48,21 +65,77 @@ def failing_entries(
 
     :param snapshots: the store of `recovered`. Its writer must be inline.
     :param build: returns a new state machine.
-    :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or can't be restored.
+    :param named: the entries that hang, as the operator says. They are applied like all others.
+    :param tell: gets a sentence about each other entry that takes long.
+    :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or also without a command, or
+        can't be restored. Or a named entry isn't in the log.
     """
+    _require_in_log(recovered, named)
     found: dict[int, str] = {}
-    while (failure := _first_failure(recovered, snapshots, build, found)) is not None:
+    patience = _Patience(recovered.runs, named, tell)
+    while (failure := _first_failure(patience, recovered, snapshots, build, found)) is not None:
+        index, why = failure
+        if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
+            raise CannotRecover(
+                f"the state machine fails at entry {index} even without a command, so in a timer: {why}. "
+                "To skip entries doesn't help; correct the state machine. Nothing was changed"
+            )
         if len(found) >= MAX_FAILING:
             raise CannotRecover(
                 f"the state machine fails at more than {MAX_FAILING} entries, first at {min(found)}: "
                 f"{found[min(found)]}. Correct the state machine, or go back to its previous version"
             )
-        index, why = failure
         found[index] = f"{why}; the command is {_command_at(recovered.runs, index)}"
     return found
 
 
-def _first_failure(*replay: Any) -> tuple[int, str] | None:
+def _require_in_log(recovered: Recovered, named: Sequence[range]) -> None:
+    applied_index = recovered.snapshot.meta.last_index if recovered.snapshot is not None else 0
+    last_index = max([applied_index, *(run.last_index for run in recovered.runs)])
+    for entries in named:
+        if entries[0] > last_index:
+            raise CannotRecover(
+                f"this server's log ends at entry {last_index}, before entry {entries[0]}; "
+                "check the number, and recover the server with the newest log"
+            )
+        if entries[-1] <= applied_index:
+            raise CannotRecover(
+                f"entry {entries[-1]} doesn't hang: this server has a snapshot at entry {applied_index}, so it has "
+                "applied that entry; check the number"
+            )
+
+
+class _Patience:
+    """Decides when an entry has run for too long."""
+
+    def __init__(self, runs: Sequence[EntryRun], named: Sequence[range], tell: Callable[[str], object]) -> None:
+        self._runs, self._named, self._tell = runs, named, tell
+        self._hanging: dict[bytes, int] = {}
+        self._told: set[int] = set()
+
+    def is_over(self, index: int, seconds: float) -> str:
+        """Return why to give up on an entry that has run for so long, or nothing."""
+        if not self._named and seconds >= PATIENCE_S:
+            return f"{STILL_RUNS} {PATIENCE_S:g} s"
+        if seconds < NAMED_PATIENCE_S or index in self._told:
+            return ""
+        kind, command = _entry_at(self._runs, index)
+        with suppress(ValueError):
+            command = getattr(decode_entry(command), "command", command) if kind is EntryKind.SESSION else command
+        # A client that gets no answer sends its command again.
+        if any(index in entries for entries in self._named) or self._hanging.get(command, index) < index:
+            self._hanging.setdefault(command, index)
+            return f"{STILL_RUNS} {NAMED_PATIENCE_S:g} s"
+        self._told.add(index)
+        limit = "until it ends" if self._named else f"for {PATIENCE_S:g} s"
+        self._tell(
+            f"Entry {index} has run for {NAMED_PATIENCE_S:g} s; waiting {limit}. "
+            f"If it never ends, press Ctrl-C and add {index} after --skip-failing."
+        )
+        return ""
+
+
+def _first_failure(patience: _Patience, *replay: Any) -> tuple[int, str] | None:
     """Run `_replay` in another process. Return the entry at which it failed, and why; None if it didn't fail."""
     context = multiprocessing.get_context("fork")
     current = context.Value("Q", 0, lock=False)
@@ -70,14 +143,21 @@ def _first_failure(*replay: Any) -> tuple[int, str] | None:
     child = context.Process(target=_replay, args=(*replay, current, reason), daemon=True)
     child.start()
     reason.close()
-    while child.is_alive():
-        index: int = current.value
-        child.join(PATIENCE_S)
-        # Restoring the snapshot, at index 0, may take long.
-        if child.is_alive() and current.value == index != 0:
-            child.kill()
-            child.join()
-            return index, f"it needs more than {PATIENCE_S:g} s"
+    try:
+        index, seconds = 0, 0.0
+        while child.is_alive():
+            began_s = time.monotonic()
+            child.join(_LOOK_S)
+            # Ctrl-Z suspends both processes, and that time must not count.
+            seconds += min(time.monotonic() - began_s, 5 * _LOOK_S)
+            if current.value != index:
+                index, seconds = current.value, 0.0
+            # Restoring the snapshot, at index 0, may take long.
+            elif index and child.is_alive() and (why := patience.is_over(index, seconds)):
+                return index, why
+    finally:
+        child.kill()
+        child.join()
     if child.exitcode == 0:
         return None
     try:
@@ -107,6 +187,9 @@ def _replay(
     :param current: a shared number, set to the index of the entry that is being applied.
     :param reason: a pipe for the reason of a failure.
     """
+    # The parent ends this process at Ctrl-C.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
         _apply_all(recovered, snapshots, State(build()), skipped, current)
     except TxraftError as error:
@@ -115,6 +198,14 @@ def _replay(
         why += "".join(f", {note}" for note in getattr(cause, "__notes__", ())[-1:])
         reason.send_bytes(why.encode(errors="replace"))
         sys.exit(_MACHINE_FAILED if isinstance(error, MachineError) else _CANNOT_TRY)
+
+
+def _end_with_parent() -> None:
+    """If raftctl is killed, a command that never ends must not keep the data directory locked."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
 
 
 def _apply_all(
@@ -126,18 +217,23 @@ def _apply_all(
         first_index = recovered.snapshot.meta.last_index + 1
     for run in recovered.runs:
         for index, data in enumerate(run.commands, run.first_index):
-            if index >= first_index and index not in skipped:
+            if index >= first_index:
                 current.value = index
-                state.apply(run.having(index, [data]))
+                # A no-op still tells the time, and so fires timers.
+                state.apply(run.having(index, [b""], EntryKind.NOOP) if index in skipped else run.having(index, [data]))
+
+
+def _entry_at(runs: Sequence[EntryRun], index: int) -> tuple[EntryKind, bytes]:
+    run = next(run for run in runs if index <= run.last_index)
+    return run.kind, run.commands[index - run.first_index]
 
 
 def _command_at(runs: Sequence[EntryRun], index: int) -> str:
-    run = next(run for run in runs if index <= run.last_index)
-    data = run.commands[index - run.first_index]
-    if calls := packed_calls(run.kind, data):
+    kind, data = _entry_at(runs, index)
+    if calls := packed_calls(kind, data):
         listed = "".join(f"\n    {number}. {call}" for number, call in enumerate(calls, 1))
         return f"a pack. All of its {len(calls)} calls are dropped:{listed}"
-    return call_in(run.kind, data) or repr(without_secrets(run.kind, data)[:_SHOWN_BYTES])
+    return call_in(kind, data) or repr(without_secrets(kind, data)[:_SHOWN_BYTES])
 
 
 def without(runs: Sequence[EntryRun], skipped: Collection[int]) -> list[EntryRun]:

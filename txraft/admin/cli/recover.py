@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import functools
 import os
+import re
 import secrets
 import sys
 import textwrap
@@ -25,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
-from txraft.admin.cli.failing import CannotRecover, failing_entries, wait, without
+from txraft.admin.cli.failing import NAMED_PATIENCE_S, STILL_RUNS, CannotRecover, failing_entries, wait, without
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.config.disk import make_store
@@ -71,10 +72,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--skip-failing",
-        action="store_true",
+        nargs="*",
+        type=_entry_range,
+        metavar="ENTRY",
         help="find the entries at which the state machine raises an exception, hangs or crashes, and replace them by "
-        "no-ops",
+        "no-ops. If the servers' log names an entry that hangs, add its number. That entry is then skipped if it runs "
+        f"for {NAMED_PATIENCE_S:g} s, and all others may take any time",
     )
+
+
+def _entry_range(text: str) -> range:
+    match = re.fullmatch(r"([0-9]{1,18})(?:-([0-9]{1,18}))?,?", text)
+    if match is None or not 0 < int(match[1]) <= int(match[2] or match[1]):
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is no entry; use the number in the server's log, such as 17 or 17-20"
+        )
+    return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -83,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
     with checking_usage():
         # Only `--skip-failing` needs the class of an embedded server, which may be hard to import.
         embedded = machine_overrides(path)
-        if embedded and not options.skip_failing:
+        if embedded and options.skip_failing is None:
             config = load_config(path, (), lambda wanted: None)
         else:
             config = load_config(path, embedded, lambda wanted: str(find(wanted).name))
@@ -92,9 +105,10 @@ def run(options: argparse.Namespace) -> int:
     return _recover(config, members, find(config.state_machine), options.skip_failing)
 
 
-def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, skips_failing: bool) -> int:
+def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, named: list[range] | None) -> int:
+    """:param named: the entries after `--skip-failing`; None without that option."""
     # The file of an embedded server needn't name its state machine.
-    machine = id_of(plugin) if skips_failing or "state_machine" in config.places else ""
+    machine = id_of(plugin) if named is not None or "state_machine" in config.places else ""
     files = files_of_server(config.data_dir, config.core_map_file)
     store = make_store(config, InlineWriter(), InlineWriter(), machine, files)
     recovered = store.open(must_exist=True)
@@ -104,9 +118,10 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, sk
         except ValueError as error:
             raise CannotRecover(f"{config.data_dir}: {error}") from error
         plan = plan_recovery(remains, members, secrets.randbits(32))
-        if skips_failing:
-            print("Applying the log to the state machine, to find the entries at which it fails...")
-            failures = failing_entries(recovered, store.snapshots, lambda: plugin.build(config.machine_options))
+        if named is not None:
+            tell, build = functools.partial(print, flush=True), functools.partial(plugin.build, config.machine_options)
+            tell("Applying the log to the state machine, to find the entries at which it fails...")
+            failures = failing_entries(recovered, store.snapshots, build, named, tell)
             if not failures:
                 raise CannotRecover("the state machine carries out every entry on this disk; nothing was changed")
             plan = attrs.evolve(plan, failures=failures, replaced=without(recovered.runs, failures))
@@ -154,13 +169,18 @@ def _account(plan: RecoveryPlan, config: Config) -> Iterator[str]:
         yield f"  entry {index} becomes a no-op. The state machine fails there: {why}"
     yield ""
     yield "Risks:"
-    for risk in _risks(remains):
+    for risk in _risks(remains, plan.failures):
         yield textwrap.fill(risk, 100, initial_indent="- ", subsequent_indent="  ", break_on_hyphens=False)
     yield ""
 
 
-def _risks(remains: Remains) -> Iterator[str]:
+def _risks(remains: Remains, failures: Mapping[int, str]) -> Iterator[str]:
     server_id, last_index = remains.identity.server_id, remains.last_index
+    if slow := [str(index) for index, why in failures.items() if why.startswith(STILL_RUNS)]:
+        yield (
+            f"If entry {' or '.join(slow)} is only slow, its client may have got an answer, and that write is lost. "
+            'Don\'t continue if the log of any server says that this entry "took" some seconds.'
+        )
     yield (
         f"Writes that the other servers committed after entry {last_index} are lost, although clients got an "
         "acknowledgement. If several servers are left, recover the one whose last entry has the highest term. If the "
