@@ -41,6 +41,11 @@ class MachineExtras:
         return 0
 
     @property
+    def txraft_position(self) -> tuple[int, int | None] | None:
+        """The entry that runs or ran last, and the call in its pack, from 0. None: unknown. Any thread may ask."""
+        return None
+
+    @property
     def has_counters(self) -> bool:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False

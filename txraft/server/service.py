@@ -27,6 +27,8 @@ from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
+from txraft.server.hangs import HangWatch
+from txraft.server.signals import StopSignals
 from txraft.server.supervision import notify
 from txraft.util.clock import Periodic
 
@@ -76,6 +78,7 @@ class ServerService(MultiService):
         super().__init__()
         self._node = node
         self._on_failure = on_failure
+        self._hangs = HangWatch(node, node._clock)
         for part in parts:
             part.setServiceParent(self)
 
@@ -86,12 +89,17 @@ class ServerService(MultiService):
         :raises CannotStart: a part can't start. Those before it have started.
         """
         super().startService()
+        self._hangs.start()
         self._node.when_failed().addCallback(self._failed)
 
     def stopService(self) -> Deferred[Any]:
         """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
         stop: Callable[[], Deferred[Any]] = super().stopService
-        return self._node.leave().addCallback(lambda _: stop())
+        return self._node.leave().addCallback(lambda _: stop()).addBoth(self._stopped)
+
+    def _stopped(self, outcome: Any) -> Any:
+        self._hangs.stop()
+        return outcome
 
     def _failed(self, error: FatalError) -> None:
         advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
@@ -103,7 +111,8 @@ class ServerProcess(ServerService):
     """
     A server in a process of its own.
 
-    If the server can't start, or fails later, the process logs one line and ends with exit status 1.
+    If the server can't start, or fails later, the process logs one line and ends with exit status 1. So it does if a
+    stop has waited too long for the state machine.
 
     :param join_process: called with the `Application` of the process, before `twistd` begins to log.
     """
@@ -119,6 +128,7 @@ class ServerProcess(ServerService):
         """Become a part of `parent`. `twistd` calls this before it begins to log, or forks."""
         if isinstance(parent, Componentized):
             self._join_process(parent)
+            self._hangs.signals = StopSignals()
         super().setServiceParent(parent)
 
     def privilegedStartService(self) -> None:

@@ -1,14 +1,21 @@
 """
-What SIGHUP and SIGUSR1 do to a server that runs in `twistd`. By default, both would end the process.
+The signals of a server that runs in `twistd`.
 
-Both reopen the log file, because logrotate may have renamed it. SIGHUP also reloads raft.conf.
+SIGHUP and SIGUSR1 reopen the log file, because logrotate may have renamed it. SIGHUP also reloads raft.conf. SIGTERM
+and SIGINT are Twisted's, but `StopSignals` also notices them while a command blocks the reactor.
 """
 
 from __future__ import annotations
 
+import atexit
+import faulthandler
 import os
+import select
 import signal
+import socket
+import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -21,6 +28,11 @@ from txraft.errors import ConfigError
 from txraft.server import logs
 
 log = Logger()
+
+YIELD_S = 0.5
+"""After so much CPU time with the GIL, a regular expression is made to let another thread run."""
+DUMP_S = 5.0
+"""After so much CPU time in C code that keeps the GIL even then, the stack goes to stderr."""
 
 
 class LogFile:
@@ -154,3 +166,94 @@ def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], 
 
     install(signal.SIGHUP, hang_up)
     install(signal.SIGUSR1, reopen)
+
+
+class StopSignals:
+    """
+    Lets one thread notice SIGTERM and SIGINT, and keeps that thread running, whatever the main thread does.
+
+    Python's handlers don't run while the main thread is in C code. But Python writes the number of each signal to its
+    wakeup descriptor at once. This class takes that descriptor, and passes the numbers on to the reactor's.
+
+    C code may also hold the GIL. So `wait` sets two timers that expire only if it isn't called again. They count CPU
+    time, which a suspended process doesn't use, and a forked child doesn't inherit them. The first has an empty
+    handler: regular expressions and large integers run handlers, and Python then lets other threads run. The second
+    makes `faulthandler` print the stack, which needs no GIL.
+    """
+
+    def __init__(self) -> None:
+        self._received: set[int] = set()
+        self._handlers: dict[int, object] = {}
+        self._timers: list[tuple[int, float, float]] = []
+        self._pair: tuple[socket.socket, socket.socket] | None = None
+        self._reactors = -1
+        self._is_closed = threading.Event()
+        self._waiting = threading.Lock()
+
+    @property
+    def wants_stop(self) -> bool:
+        """Whether a signal has asked the server to stop."""
+        return bool(self._received)
+
+    def install(self) -> None:
+        """Call this when the reactor runs."""
+        if self._is_closed.is_set() or threading.current_thread() is not threading.main_thread():
+            return
+        self._handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+        pair = socket.socketpair()
+        pair[1].setblocking(False)
+        self._reactors = signal.set_wakeup_fd(pair[1].fileno(), warn_on_full_buffer=False)
+        # A profiler may use these signals.
+        if signal.getsignal(signal.SIGVTALRM) is signal.SIG_DFL:
+            signal.signal(signal.SIGVTALRM, lambda *_: None)
+            signal.siginterrupt(signal.SIGVTALRM, False)
+            self._timers.append((signal.ITIMER_VIRTUAL, YIELD_S, 0.01))
+        if signal.getsignal(signal.SIGPROF) is signal.SIG_DFL:
+            faulthandler.register(signal.SIGPROF, 2, all_threads=False)
+            self._timers.append((signal.ITIMER_PROF, DUMP_S, 0.0))
+        self._pair = pair
+        # Python removes the handlers when it exits, and a timer would then kill the process.
+        atexit.register(self._disarm)
+        os.register_at_fork(after_in_child=self._forget)
+
+    def _forget(self) -> None:
+        """A signal for a forked child, as from `multiprocessing`, must not count as one for the server."""
+        if self._pair is not None:
+            signal.set_wakeup_fd(-1)
+            self._pair = None
+
+    def wait(self, seconds: float) -> None:
+        """Return after this time at the latest, or when a signal has come."""
+        with self._waiting:
+            if self._pair is None or self._is_closed.is_set():
+                self._is_closed.wait(seconds)
+                return
+            for timer in self._timers:
+                signal.setitimer(*timer)
+            poll = select.poll()
+            poll.register(self._pair[0], select.POLLIN)
+            numbers = self._pair[0].recv(4096) if poll.poll(seconds * 1000) else b""
+            # A debugger replaces the handler of Ctrl-C.
+            self._received |= {
+                n for n, handler in self._handlers.items() if n in numbers and signal.getsignal(n) is handler
+            }
+            with suppress(OSError):
+                os.write(self._reactors, numbers)
+
+    def close(self) -> None:
+        """Stop the timers, and give the reactor its signals back. From now on, `wait` returns at once."""
+        if self._pair is not None:
+            signal.set_wakeup_fd(self._reactors)
+        self._disarm()
+
+    def _disarm(self) -> None:
+        self._is_closed.set()
+        if self._pair is None:
+            return
+        # This wakes the waiting thread.
+        self._pair[1].close()
+        with self._waiting:
+            self._pair[0].close()
+            self._pair = None
+        for which, _, _ in self._timers:
+            signal.setitimer(which, 0)

@@ -632,6 +632,10 @@ class TypedStateMachine(MachineExtras):
         """The index, the time and the elapsed time of the last entry."""
         return self.machine._position
 
+    @property
+    def txraft_position(self) -> tuple[int, int | None]:
+        return self.position[0], vars(self.machine).get(IN_PACK)
+
     def state(self) -> dict[str, object]:
         """Return the attributes of the versions in force, by their names with the path."""
         return self._state(self._schemas)

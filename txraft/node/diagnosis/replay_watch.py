@@ -3,7 +3,8 @@ Finds the entry at which a server dies again and again.
 
 A process that is killed, or crashes in C code, can't log why. But after its restart it applies the same entries again.
 During that replay, a small file says which entries the state machine has at the moment. The next start reads it.
-After the replay the file is removed, so a running server pays nothing.
+After the replay the file is removed, so a running server pays nothing. A process that hangs can still log: see
+`txraft.server.hangs`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,251 @@
+"""
+Tells the log about a call of the state machine that is slow or never ends, while it runs.
+
+Such a call blocks the reactor, so a thread watches. The reactor leaves a sign of life four times a second. Only when
+these stop does the thread read the reactor's stack, which has the entry, the method and the line. So a quick command
+pays nothing. The thread changes no state, and sends nothing to other servers.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Sequence
+from itertools import pairwise
+from types import FrameType
+from typing import Any
+
+import attrs
+from twisted.logger import Logger
+
+from txraft.machine_extras import extras_of
+from txraft.node import RaftNode
+from txraft.node.state import State
+from txraft.server.signals import StopSignals
+from txraft.util.clock import Periodic
+
+LOOK_S = 0.25
+"""The time between two signs of life, and between two looks of the thread."""
+SLOW_S = 1.0
+"""An entry that takes longer gets a line in the log when it ends."""
+WARN_S = 5.0
+"""A call that takes longer gets a warning while it runs."""
+REPEAT_S = 60.0
+"""The time between two warnings about one call."""
+STOP_S = 10.0
+"""How long a stop waits for one call. Supervisors allow 30 s for the whole stop."""
+
+_WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
+"""What a node asks a state machine between entries."""
+_OF_NODE = ("txraft.node.", "txraft.sessions.")
+_CALLERS = (*_OF_NODE, "txraft.typed.")
+_OF_VERSIONS = ("txraft.typed.versions.migration_entries", "txraft.parts.database.extending")
+"""These modules change a version, which may take long, and must not be skipped."""
+_DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")
+_SHOWN_FRAMES = 3
+
+_log = Logger()
+
+
+@attrs.frozen
+class Call:
+    """
+    What the state machine is doing.
+
+    :ivar frame: lives as long as the call. The calls of a batch share it.
+    :ivar title: such as `Bank.walk at entry 17`.
+    :ivar lines: such as `bank.py:12 in parent, called from bank.py:30 in walk`.
+    :ivar entries: as `raftctl recover` takes them, such as `17` or `17-20`. Empty: the call is for no entry.
+    :ivar can_skip: whether the cluster would go on without these entries. A timer would fire at the next one.
+    """
+
+    frame: FrameType
+    title: str
+    lines: str
+    entries: str = ""
+    can_skip: bool = False
+
+
+def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call | None:
+    """
+    Return the call of a state machine in a stack, outermost frame first. None: there is none, or a debugger has it.
+
+    :param position: see `MachineExtras.txraft_position`.
+    """
+    for depth, (caller, frame) in enumerate(pairwise(stack), 1):
+        is_entry = frame.f_code is State.apply.__code__
+        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and _module(caller).startswith("txraft.node.")):
+            inside = stack[depth:]
+            if any(_module(each).partition(".")[0] in _DEBUGGERS for each in inside):
+                return None
+            return _call_for_entry(inside, position) if is_entry else Call(frame, *_method_and_lines(inside))
+    return None
+
+
+def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call:
+    run, (method, lines) = stack[0].f_locals["run"], _method_and_lines(stack)
+    first, last, number = run.first_index, run.last_index, None
+    of_machine = next((frame for frame in stack if not _module(frame).startswith(_OF_NODE)), stack[0])
+    is_timer = of_machine.f_code.co_name in ("advance", *_WITHOUT_ENTRY)
+    if is_timer:
+        last = first
+    elif position is not None and first <= position[0] <= last:
+        first, number = position
+        last = first
+    where = f"entry {first}" if first == last else f"one of the entries {first} to {last}"
+    if number is not None:
+        where += f" (call {number + 1} of its pack)"
+    can_skip = not is_timer and not any(_module(frame) in _OF_VERSIONS for frame in stack)
+    return Call(stack[0], f"{method} at {where}", lines, str(first) if first == last else f"{first}-{last}", can_skip)
+
+
+def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
+    """Return the method that txraft has called, and the innermost lines. Those of the user's code come first."""
+    called = [frame for frame in stack if not _module(frame).startswith(_CALLERS) and not _is_pythons(frame)] or stack
+    own = [frame for frame in called if not _module(frame).startswith("txraft.")] or called
+    # The function of a decorator is a local one.
+    method = next((frame for frame in called if "<locals>" not in frame.f_code.co_qualname), called[0])
+    lines = [
+        f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno} in {frame.f_code.co_name}"
+        for frame in reversed(own[-_SHOWN_FRAMES:])
+    ]
+    return method.f_code.co_qualname, ", called from ".join(lines)
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _is_pythons(frame: FrameType) -> bool:
+    return _module(frame).partition(".")[0] in sys.stdlib_module_names
+
+
+def _stack_of(thread_id: int) -> list[FrameType]:
+    # In early releases of Python 3.11, a garbage collection inside of `_current_frames` can deadlock.
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        innermost = sys._current_frames().get(thread_id)
+    finally:
+        if collects:
+            gc.enable()
+    return [frame for frame, _ in traceback.walk_stack(innermost)][::-1] if innermost else []
+
+
+class HangWatch:
+    """
+    Watches the state machine of one node.
+
+    :ivar signals: lets a stop end the process. None in an embedded server, which never ends its program.
+    """
+
+    def __init__(self, node: RaftNode, clock: Any) -> None:
+        self.signals: StopSignals | None = None
+        self._node, self._clock = node, clock
+        self._beats = Periodic(clock, LOOK_S, self._beat, now=True)
+        self._thread: threading.Thread | None = None
+        self._is_over = threading.Event()
+        # When the reactor last ran, and in which thread.
+        self._alive = 0.0, 0
+        # The rest belongs to the watching thread. The times count since `_progress` has changed.
+        self._progress: object = None
+        self._call: Call | None = None
+        self._running_s = self._stopping_s = self._warned_s = 0.0
+
+    def start(self) -> None:
+        """Begin to watch."""
+        self._beats.startService()
+        self._thread = threading.Thread(target=self._watch, name="txraft-hang-watch", daemon=True)
+        self._thread.start()
+        if self.signals is not None:
+            # Twisted installs its own handlers when the reactor starts.
+            self._clock.callWhenRunning(self.signals.install)
+
+    def stop(self) -> None:
+        """End the thread. Call this when the node has stopped, since a stopping node still applies entries."""
+        if self._thread is None:
+            return
+        self._beats.stopService()
+        self._is_over.set()
+        if self.signals is not None:
+            self.signals.close()
+        self._thread.join()
+        self._thread = self._call = None
+
+    def _beat(self) -> None:
+        self._alive = time.monotonic(), threading.get_ident()
+
+    def _watch(self) -> None:
+        wait = self._is_over.wait if self.signals is None else self.signals.wait
+        while not self._is_over.is_set():
+            began_s, cpu_s = time.monotonic(), time.process_time()
+            wait(LOOK_S)
+            # A look is late if the process was suspended, or if a call has held the GIL. Only the call uses the CPU.
+            self.look(min(time.monotonic() - began_s, max(2 * LOOK_S, time.process_time() - cpu_s)))
+
+    def look(self, passed_s: float) -> None:
+        """Log what there is to say, `passed_s` seconds after the last look."""
+        (alive_s, thread_id), raft = self._alive, self._node.raft
+        position = extras_of(self._node.machine).txraft_position
+        progress = alive_s, raft and raft.applied_index, position
+        if progress != self._progress:
+            self._progress = progress
+            self._end_call(passed_s / 2)
+            passed_s = min(passed_s, time.monotonic() - alive_s)
+        self._running_s += passed_s
+        if self._running_s < SLOW_S:
+            return
+        call = call_in(_stack_of(thread_id), position)
+        if call is None or (self._call is not None and call.frame is not self._call.frame):
+            self._end_call(0.0)
+            return
+        self._call = call
+        if self._running_s >= (self._warned_s + REPEAT_S if self._warned_s else WARN_S):
+            self._warned_s = self._running_s
+            self._warn(call)
+        if self.signals is not None and self.signals.wants_stop:
+            self._wait_or_exit(call, passed_s)
+
+    def _end_call(self, more_s: float) -> None:
+        call, seconds = self._call, self._running_s + more_s
+        # Without an entry, this may have been the last of many quick queries.
+        if call is not None and (call.entries or self._warned_s):
+            _log.info("{call} took about {seconds:.0f} s; the server waited for it", call=call.title, seconds=seconds)
+        self._call, self._running_s, self._stopping_s, self._warned_s = None, 0.0, 0.0, 0.0
+
+    def _warn(self, call: Call) -> None:
+        _log.warn(
+            "{call} has run for {seconds:.0f} s, now at {lines}. This server answers nothing meanwhile. {advice}",
+            call=call.title,
+            seconds=math.floor(self._running_s),
+            lines=call.lines,
+            advice=self._advice(call),
+        )
+
+    def _advice(self, call: Call) -> str:
+        stop = "stop the servers" if self.signals is not None else "end the programs with `kill -9`"
+        advice = f"If the call never ends, {stop} and correct the state machine"
+        if not call.can_skip:
+            return advice
+        return f"{advice}, or leave the entry out with `raftctl recover --skip-failing {call.entries}`"
+
+    def _wait_or_exit(self, call: Call, passed_s: float) -> None:
+        if not self._stopping_s:
+            _log.warn("the stop waits for {call}, for {seconds:g} s at most", call=call.title, seconds=STOP_S)
+        self._stopping_s += passed_s
+        if self._stopping_s < STOP_S:
+            return
+        _log.critical(
+            "this server ends without a snapshot, as in a crash, because {call} still runs, now at {lines}. "
+            "No acknowledged write is lost. {advice}",
+            call=call.title,
+            lines=call.lines,
+            advice=self._advice(call),
+        )
+        # An exception in the command could be caught, and a snapshot would keep half of the command's changes.
+        os._exit(1)
