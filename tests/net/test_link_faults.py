@@ -18,7 +18,7 @@ from txraft.formats.codec import decode_hello, encode_message
 from txraft.formats.framing import Splitter, frame
 from txraft.net.accepting import MAX_PENDING_HANDSHAKES, MAX_UNFINISHED_MESSAGES
 from txraft.net.connections import CONNECT_S, HANDSHAKE_S, STABLE_S, LinkLogger
-from txraft.net.dialling import SILENCE_S, Peer
+from txraft.net.dialling import SILENCE_S, Outgoing, Peer
 from txraft.net.handshake import MAX_HELLO_BYTES, MAX_STRANGERS, Registry
 from txraft.net.peers import MIN_HANDSHAKE_S
 
@@ -405,6 +405,7 @@ class Retries(SynchronousTestCase):
             1 << 20,
             0.5,
             lambda: 0.0,
+            Outgoing(),
         )
         peer.dial()
         peer.retry_now()

@@ -13,7 +13,7 @@ from zope.interface import implementer
 from txraft.core.messages import ClientMessage, Message
 from txraft.errors import ProtocolError
 from txraft.formats.codec import Hello, encode_message
-from txraft.formats.framing import frame
+from txraft.formats.framing import HEADER_BYTES, frame
 from txraft.net.connections import CONFIRMATION, CONNECTED, HAS_JOINED, Dialler, Link, LinkLogger
 from txraft.net.handshake import MAX_HELLO_BYTES, Registry, refusal_in, wrong_server
 from txraft.net.tcp import why_not_connected, write_now
@@ -29,6 +29,27 @@ connection open whose far end is gone.
 
 SILENCE_CHECKS = 4
 """`SILENCE_S` has this many parts. A pause of this process counts as one, so that it reads what has arrived first."""
+
+
+class Outgoing:
+    """
+    What all peers of one server share between two flushes.
+
+    :ivar links: those with frames to write.
+    :ivar message: the last one that was encoded, as `framed`. A leader sends the same object to several peers.
+    """
+
+    def __init__(self) -> None:
+        self.links: list[DialledLink] = []
+        self.message: Message | ClientMessage | None = None
+        self.framed = b""
+
+    def flush(self) -> None:
+        """Write the queued messages."""
+        links, self.links, self.message, self.framed = self.links, [], None, b""
+        for link in links:
+            if link.is_up:
+                link.flush()
 
 
 class Peer(Dialler["DialledLink"]):
@@ -54,11 +75,13 @@ class Peer(Dialler["DialledLink"]):
         max_queue_bytes: int,
         handshake_s: float,
         jitter: Callable[[], float],
+        outgoing: Outgoing,
     ) -> None:
         super().__init__(reactor, lambda: client_endpoint(address), lambda: DialledLink(self), jitter)
         self.server_id = server_id
         self.address = address
         self.registry = registry
+        self.outgoing = outgoing
         self.status, self.diagnosis = CONNECTING, LinkDiagnosis(LinkState.CONNECTING)
         self.when_answered: Callable[[], None] = lambda: None
         self.dropped_messages = 0
@@ -69,16 +92,17 @@ class Peer(Dialler["DialledLink"]):
         self._max_message_bytes = max_message_bytes
 
     def send(self, message: Message | ClientMessage) -> None:
-        """Queue a message for `flush`. Drop it if it is too large, the link is down or the queue is full."""
-        link = self._link
+        """Queue a message for the next flush. Drop it if it is too large, the link is down or the queue is full."""
+        link, outgoing = self._link, self.outgoing
         if link is None or not link.is_up:
             return
-        payload = encode_message(message)
-        if len(payload) > self._max_message_bytes:
+        if message is not outgoing.message:
+            outgoing.message, outgoing.framed = message, frame(encode_message(message))
+        if len(outgoing.framed) - HEADER_BYTES > self._max_message_bytes:
             self.dropped_messages += 1
             limit = f"max_message_bytes = {self._max_message_bytes}"
             self._logger.log(self._name, f"dropped a message that is larger than {limit}: {type(message).__name__}")
-        elif not link.enqueue(frame(payload)):
+        elif not link.enqueue(outgoing.framed):
             self.dropped_messages += 1
 
     @property
@@ -86,11 +110,6 @@ class Peer(Dialler["DialledLink"]):
         """Whether the server understands a `ClientMessage`; None while the link is down."""
         link = self._link
         return link.hello.takes_requests if link is not None and link.is_up and link.hello is not None else None
-
-    def flush(self) -> None:
-        """Write the queued messages."""
-        if self._link is not None and self._link.is_up:
-            self._link.flush()
 
     def recheck_link(self) -> None:
         """Close the link if the handshake would refuse it now."""
@@ -215,13 +234,13 @@ class DialledLink(Link):
         if self._pending_bytes and pending_bytes > self._peer.max_queue_bytes:
             return False
         self._pending_bytes = pending_bytes
+        if not self._frames:
+            self._peer.outgoing.links.append(self)
         self._frames.append(framed)
         return True
 
     def flush(self) -> None:
         """Write all queued frames at once."""
-        if not self._frames:
-            return
         frames, self._frames = self._frames, []
         write_now(self.transport, b"".join(frames))
         self._silent_checks = self._silent_checks or 0

@@ -25,7 +25,7 @@ from txraft.core.membership import Contact
 from txraft.core.messages import ClientMessage, Message
 from txraft.net.accepting import Acceptor, ReceiveMessages
 from txraft.net.connections import CONNECTED, HAS_JOINED, NOT_A_MEMBER, LinkLogger
-from txraft.net.dialling import Peer
+from txraft.net.dialling import Outgoing, Peer
 from txraft.net.handshake import MAX_STRANGERS, Registry
 from txraft.net.probing import REACHABLE, probe
 from txraft.net.snapshot_links import AcceptSnapshot, SnapshotTransfer
@@ -83,6 +83,7 @@ class PeerTransport:
     _acceptor: Acceptor | None = None
     _port: IListeningPort | None = None
     _peers: dict[str, Peer] = attrs.Factory(dict)
+    _outgoing: Outgoing = attrs.field(factory=Outgoing, init=False)
     _closing: list[Deferred[None]] = attrs.Factory(list)
 
     def start(
@@ -191,8 +192,7 @@ class PeerTransport:
         return transfer
 
     def flush(self) -> None:
-        for peer in self._peers.values():
-            peer.flush()
+        self._outgoing.flush()
 
     def addresses(self, server_id: str) -> Addresses:
         return self._registry.addresses(server_id)
@@ -266,6 +266,7 @@ class PeerTransport:
             self._max_peer_queue_bytes,
             self._handshake_s,
             self._rng.random,
+            self._outgoing,
         )
         peer.dial()
 
