@@ -96,7 +96,7 @@ class TestLeader:
     def test_the_time_before_a_transfer_does_not_count_as_its_delay(self):
         """S10: it may have been away for long."""
         leader = leader_without_a_log()
-        leader.leader().snapshots._transfers.clear()
+        leader.leader().snapshots.transfers.clear()
         leader.leader().progress["3"].end_snapshot()
         leader.leader().progress["3"].stalled_ticks = MAX_STALL_TIMEOUTS * TIMEOUT
         leader.leader().snapshots.need("3")

@@ -110,7 +110,7 @@ class ValueTests(SynchronousTestCase):
             for state, _ in walk(space, seed, 80):
                 for server in state.servers:
                     raft = space.servers.place(server).raft
-                    if isinstance(raft.role, Leader) and raft.role.reads.is_under_way and raft._outstanding:
+                    if isinstance(raft.role, Leader) and raft.role.reads.under_way and raft._outstanding:
                         return raft
         raise AssertionError
 
@@ -318,7 +318,9 @@ class MutantTests(SynchronousTestCase):
         """R01: the paper's Figure 8."""
 
         def advance_commit(leader: Leader) -> None:
-            index = committed_index(leader.raft.membership, leader._match_index)
+            matches = {server_id: progress.match_index for server_id, progress in leader.progress.items()}
+            matches[leader.raft.server_id] = leader.raft.log.durable_index
+            index = committed_index(leader.raft.membership, matches.__getitem__)
             leader.raft.commit_to(index)
 
         self.patch(Leader, "_advance_commit", advance_commit)
@@ -342,7 +344,7 @@ class MutantTests(SynchronousTestCase):
 
     def test_a_read_that_joins_a_round_that_has_begun(self) -> None:
         """C01"""
-        self.patch(ReadQueue, "request", lambda reads, read_id: reads._under_way.append(read_id))
+        self.patch(ReadQueue, "request", lambda reads, read_id: reads.under_way.append(read_id))
         self.assertIn("a read is answered too early", self.broken(start=STARTS["agreed"], reads=1))
 
     def test_whatever_the_core_raises_is_a_violation_with_its_path(self) -> None:

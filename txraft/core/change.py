@@ -242,6 +242,7 @@ class Reconfiguration:
     How far a change has come is in the log. The state here is lost with the leadership, and the next leader lets new
     servers catch up from the beginning.
 
+    :ivar has_steps: whether the membership is changing, or this leader has yet to resign after its removal.
     :ivar failure: why this leader has abandoned its last change, or None.
     :ivar given_up: the server that was the reason.
     :ivar catching_up: the progress of new servers, by server id.
@@ -253,6 +254,7 @@ class Reconfiguration:
     """
 
     def __init__(self, raft: Raft) -> None:
+        self.has_steps = False
         self.failure: str | None = None
         self.given_up = ""
         self.catching_up: dict[str, CatchUp] = {}
@@ -360,6 +362,7 @@ class Reconfiguration:
         """Replicate to the members of the membership that is now in force, and for a while to the removed ones."""
         raft = self._raft
         membership = raft.membership
+        self.has_steps = bool(membership.outgoing or membership.next_voters) or raft.server_id not in membership.voters
         members = {*membership.members} - {raft.server_id}
         for server_id in members & self.departing.keys():
             # A removed server that is added again may have an empty disk, so forget what it had.
@@ -414,11 +417,9 @@ class Reconfiguration:
         self._tick_transfer()
 
     def advance(self, leader: Leader) -> None:
-        """Begin the next step of a change, if the one before is committed."""
+        """Begin the next step of a change, if the one before is committed. Call this while `has_steps`."""
         raft = self._raft
         membership = raft.memberships.current
-        if not (membership.outgoing or membership.next_voters) and raft.server_id in membership.voters:
-            return
         if raft.commit_index < raft.memberships.current_index or raft.log.term(raft.commit_index) != raft.term:
             return
         if membership.outgoing:

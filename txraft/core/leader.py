@@ -26,7 +26,7 @@ from txraft.core.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from txraft.core.progress import DEFAULT_PRIORITY, Progress, ReplicationState
+from txraft.core.progress import DEFAULT_PRIORITY, PROBE, REPLICATE, Progress, ReplicationState
 from txraft.core.quorum import VoteResult, committed_index, vote_result
 from txraft.core.read_index import ReadQueue
 from txraft.core.role import Role
@@ -65,6 +65,8 @@ class Leader(Role):
         self._heartbeat_due = True
         self._quick: Sequence[str] = ()
         """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
+        self._prepared: dict[tuple[int, int], AppendEntries] = {}
+        """During `prepare`: its messages, by their first and last index. Peers that are equally far share one."""
 
     def begin(self) -> None:
         # After a restart, this server may not have heard how much more time has passed.
@@ -138,7 +140,7 @@ class Leader(Role):
             progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
-        self._heartbeat_due |= bool(self._quick) and self.reads.is_under_way
+        self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
         self._heartbeat_elapsed_ticks += 1
         if self._heartbeat_elapsed_ticks >= settings.heartbeat_ticks:
@@ -229,49 +231,55 @@ class Leader(Role):
         # The peer that completes a quorum for an entry has that entry, which isn't committed yet.
         if is_news and message.match_index > self.raft.commit_index:
             self._advance_commit()
-        self.snapshots.answered(sender)
-        self.raft.has_news |= self.reads.is_under_way or progress.may_send(
+        if self.snapshots.transfers:
+            self.snapshots.answered(sender)
+        self.raft.has_news |= bool(self.reads.under_way) or progress.may_send(
             self.raft.log.last_index, self.raft.settings.max_inflight_bytes
         )
 
     def durable_advanced(self) -> None:
+        """Commit what a quorum has now. Mostly the peers have yet to answer, and then there is nothing to do."""
+        raft = self.raft
         self._advance_commit()
+        raft.has_news |= raft.applied_index < raft.commit_index or raft.log.written_index < raft.log.last_index
 
     def _advance_commit(self) -> None:
         """Commit up to the last entry that a quorum has on disk, if it is of this term. Paper §5.4.2."""
         raft = self.raft
-        index = committed_index(raft.membership, self._match_index)
+        matches = {server_id: progress.match_index for server_id, progress in self.progress.items()}
+        # The leader writes while it replicates. Its own copy counts once it is durable (thesis §10.2.1).
+        matches[raft.server_id] = raft.log.durable_index
+        index = committed_index(raft.memberships.current, matches.__getitem__)
         if index > raft.commit_index and raft.log.term(index) == raft.term:
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
             raft.commit_to(index)
-
-    def _match_index(self, server_id: str) -> int:
-        # The leader writes while it replicates. Its own copy counts once it is durable (thesis §10.2.1).
-        return self.raft.log.durable_index if server_id == self.raft.server_id else self.progress[server_id].match_index
-
-    def _confirmed_round(self, server_id: str) -> int:
-        return self.reads.round if server_id == self.raft.server_id else self.progress[server_id].confirmed_round
 
     # -- output
 
     def prepare(self) -> None:
         """Confirm waiting reads, and send each peer the entries that it lacks, or a heartbeat if one is due."""
-        raft = self.raft
-        self.reconfiguration.advance(self)
-        if raft.role is not self:
-            return
+        raft, reads = self.raft, self.reads
+        if self.reconfiguration.has_steps:
+            self.reconfiguration.advance(self)
+            if raft.role is not self:
+                return
         # End the last round first, so that reads which arrived during it can begin the next one now.
-        self._confirm_reads()
+        if reads.under_way:
+            self._confirm_reads()
         # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
         # answered clients (thesis §6.4).
         asked: Sequence[str] = ()
-        if self.reads.is_due and raft.log.term(raft.commit_index) == raft.term:
+        if reads.waiting and not reads.under_way and raft.log.term(raft.commit_index) == raft.term:
             asked = self._begin_round()
         if self._heartbeat_due:
             self.silent_voters = self._find_silent_voters()
         for server_id, progress in self.progress.items():
-            self._replicate(server_id, progress, self._heartbeat_due or server_id in asked)
+            must_send = self._heartbeat_due or server_id in asked
+            was_sent_all = progress.state is REPLICATE and progress.next_index > raft.log.last_index
+            if must_send or progress.awaited or not was_sent_all:
+                self._replicate(server_id, progress, must_send)
         self._heartbeat_due = False
+        self._prepared.clear()
         if self.reconfiguration.transfer_to is not None:
             self.reconfiguration.advance_transfer(self.progress)
 
@@ -296,7 +304,9 @@ class Leader(Role):
 
     def _confirm_reads(self) -> None:
         raft, reads = self.raft, self.reads
-        if reads.is_under_way and (done := reads.confirmed(committed_index(raft.membership, self._confirmed_round))):
+        rounds = {server_id: progress.confirmed_round for server_id, progress in self.progress.items()}
+        rounds[raft.server_id] = reads.round
+        if done := reads.confirmed(committed_index(raft.memberships.current, rounds.__getitem__)):
             raft.confirmed_reads += done
             self._quick = self._quick or [
                 server_id for server_id, progress in self.progress.items() if progress.confirmed_round == reads.round
@@ -315,7 +325,7 @@ class Leader(Role):
         while progress.may_send(log.last_index, max_inflight_bytes):
             self._send_append(server_id, progress, self._entries_for(progress))
             has_sent = True
-            if progress.state is ReplicationState.PROBE:
+            if progress.state is PROBE or progress.next_index > log.last_index:
                 return
         is_commit_awaited = progress.awaited and progress.awaited[0] <= self.raft.commit_index
         if (must_send or is_commit_awaited) and not has_sent:
@@ -327,14 +337,20 @@ class Leader(Role):
         return self.raft.log.slice(progress.next_index, self.raft.settings.max_append_bytes)
 
     def _send_append(self, server_id: str, progress: Progress, entries: LogSlice) -> None:
+        raft, key = self.raft, (entries.first_index, entries.last_index)
+        progress.sent(entries.last_index, raft.log.weight(entries) if entries.runs else 0)
+        if progress.awaited:
+            progress.awaited = progress.awaited[bisect_right(progress.awaited, raft.commit_index) :]
+        if key not in self._prepared:
+            self._prepared[key] = self._append_entries(entries)
+        raft.send(server_id, self._prepared[key])
+
+    def _append_entries(self, entries: LogSlice) -> AppendEntries:
         raft = self.raft
         prev_log_index = entries.first_index - 1
         prev_log_term = raft.log.term(prev_log_index) if prev_log_index else 0
         assert prev_log_term is not None, (prev_log_index, raft.log.base_index)
-        progress.sent(entries.last_index, raft.log.weight(entries) if entries.runs else 0)
-        if progress.awaited:
-            progress.awaited = progress.awaited[bisect_right(progress.awaited, raft.commit_index) :]
-        message = AppendEntries(
+        return AppendEntries(
             raft.term,
             prev_log_index,
             prev_log_term,
@@ -346,7 +362,6 @@ class Leader(Role):
             raft.elapsed_ms,
             raft.log.chain.term_checksum(raft.term),
         )
-        raft.send(server_id, message)
 
     HANDLERS = {
         PreVote: on_pre_vote,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import reduce
 from itertools import accumulate
@@ -146,8 +146,8 @@ class Log:
     ) -> None:
         self.base_index = base_index
         self.base_term = base_term
-        self._base_time_ms = base_time_ms
-        self._base_elapsed_ms = base_elapsed_ms
+        self._base = _Span(base_index, base_term, EntryKind.NOOP, base_time_ms, base_elapsed_ms)
+        """The term and the times of the entry at `base_index`."""
         self.last_index = base_index
         self.durable_index = base_index
         self.written_index = base_index
@@ -157,7 +157,8 @@ class Log:
         self._commands: list[bytes] = []
         self._spans: list[_Span] = []
         self._span_firsts: list[int] = []
-        self._cached_slice: tuple[tuple[int, int, int], LogSlice] | None = None
+        self._cached_slice: tuple[LogSlice, int, int] | None = None
+        """The entries that were last appended or sliced, their `weight`, and the limit that cut them short, or 0."""
         self._received: list[EntryRun] = []
         """The runs received since the last `take_unwritten`. The disk gets the leader's encoding of them."""
 
@@ -172,28 +173,30 @@ class Log:
 
     @property
     def last_time_ms(self) -> int:
-        return self._spans[-1].time_ms if self._spans else self._base_time_ms
+        return (self._spans[-1] if self._spans else self._base).time_ms
 
     @property
     def last_elapsed_ms(self) -> int:
-        return self._spans[-1].elapsed_ms if self._spans else self._base_elapsed_ms
+        return (self._spans[-1] if self._spans else self._base).elapsed_ms
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`; 0 at index 0, None if the log doesn't have it. Cost: one bisect."""
-        if index == self.base_index:
-            return self.base_term
         if not self.base_index < index <= self.last_index:
-            return None
+            return self.base_term if index == self.base_index else None
         last = self._spans[-1]
-        return last.term if index >= last.first_index else self._span_at(index).term
+        if index >= last.first_index:
+            return last.term
+        # Most questions are about recent entries. A bisect would touch memory all over a long log.
+        before = self._spans[-2]
+        return before.term if index >= before.first_index else self._span_at(index).term
 
     def time_ms(self, index: int) -> int:
         """Return when a leader appended the entry at `index`, in ms since 1970. It must be here or at `base_index`."""
-        return self._base_time_ms if index == self.base_index else self._span_at(index).time_ms
+        return self._base.time_ms if index == self.base_index else self._span_at(index).time_ms
 
     def elapsed_ms(self, index: int) -> int:
         """Return the cluster's elapsed time when the entry at `index` was appended. The same as for `time_ms` holds."""
-        return self._base_elapsed_ms if index == self.base_index else self._span_at(index).elapsed_ms
+        return self._base.elapsed_ms if index == self.base_index else self._span_at(index).elapsed_ms
 
     def kind(self, index: int) -> EntryKind:
         """Return the kind of the entry at `index`, which must be here."""
@@ -249,28 +252,34 @@ class Log:
         If a time is before the last entry's, they get that one, so that time never goes back.
         Cost: list.extend; a new run only if term, kind or times differ from the last entry's.
         """
-        first_index = self.last_index + 1
-        self._extend(EntryRun(first_index, term, kind, max(time_ms, self.last_time_ms), list(commands), elapsed_ms))
+        first_index, last = self.last_index + 1, self._spans[-1] if self._spans else self._base
+        time_ms, elapsed_ms = max(time_ms, last.time_ms), max(elapsed_ms, last.elapsed_ms)
+        run = EntryRun(first_index, term, kind, time_ms, list(commands), elapsed_ms)
+        # Peers and the disk ask for just these entries next.
+        self._cached_slice = LogSlice(first_index, (run,)), self._extend(run), 0
         # Runs that are received later would follow these entries, and the cache would have a gap.
         self._received = []
         return first_index
 
-    def _extend(self, run: EntryRun) -> None:
-        if run.elapsed_ms < self.last_elapsed_ms:
+    def _extend(self, run: EntryRun) -> int:
+        """Add a run. Return its size, as `bytes_between` counts it."""
+        last = self._spans[-1] if self._spans else self._base
+        if run.elapsed_ms < last.elapsed_ms:
             # Tools that change a stopped server's log append entries with 0.
-            run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, self.last_elapsed_ms)
-        first_index, commands, last_term = run.first_index, run.commands, self.last_term
+            run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, last.elapsed_ms)
+        first_index, commands = run.first_index, run.commands
         assert first_index == self.last_index + 1 and commands, (first_index, self.last_index, len(commands))
-        assert run.term >= last_term, (run.term, last_term)
-        self.chain.extend(run, begins_term=run.term != last_term)
+        assert run.term >= last.term, (run.term, last.term)
+        self.chain.extend(run, run.term != last.term)
         stamp = (run.term, run.kind, run.time_ms, run.elapsed_ms)
-        last = self._spans[-1] if self._spans else None
-        if last is None or (last.term, last.kind, last.time_ms, last.elapsed_ms) != stamp:
+        if last is self._base or (last.term, last.kind, last.time_ms, last.elapsed_ms) != stamp:
             self._spans.append(_Span(first_index, *stamp))
             self._span_firsts.append(first_index)
         self._commands.extend(commands)
         self.last_index += len(commands)
-        self.added_bytes += sum(map(len, commands)) + ENTRY_OVERHEAD_BYTES * len(commands)
+        size = sum(map(len, commands)) + ENTRY_OVERHEAD_BYTES * len(commands)
+        self.added_bytes += size
+        return size
 
     def extend(self, run: EntryRun) -> None:
         """Append a run that another server made. It must begin right after the last entry."""
@@ -303,10 +312,10 @@ class Log:
         if gone == at:
             span.first_index = self._span_firsts[0] = index + 1
         del self._commands[: index - self.base_index]
-        if self._cached_slice is not None and self._cached_slice[0][0] <= index:
+        if self._cached_slice is not None and self._cached_slice[0].first_index <= index:
             self._cached_slice = None  # free its memory
         self.base_index, self.base_term = index, span.term
-        self._base_time_ms, self._base_elapsed_ms = span.time_ms, span.elapsed_ms
+        self._base = replace(span, first_index=index)
 
     def reset(self, base_index: int, base_term: int, base_time_ms: int, base_elapsed_ms: int = 0) -> None:
         """Drop the whole log, and continue after a snapshot that ends with this entry."""
@@ -314,7 +323,7 @@ class Log:
         self._commands, self._spans, self._span_firsts = [], [], []
         self._cached_slice, self._received = None, []
         self.base_index, self.base_term = base_index, base_term
-        self._base_time_ms, self._base_elapsed_ms = base_time_ms, base_elapsed_ms
+        self._base = _Span(base_index, base_term, EntryKind.NOOP, base_time_ms, base_elapsed_ms)
         self.last_index = self.durable_index = self.written_index = base_index
 
     def matches(self, index: int, term: int) -> bool:
@@ -334,6 +343,8 @@ class Log:
         Cost: one step per run of both, nothing per entry.
         Source: paper §5.3 (entries with equal index and term are equal); Figure 2, AppendEntries receiver, step 3.
         """
+        if entries.first_index > self.last_index:
+            return entries.first_index if entries.runs else None
         for run in entries.runs:
             index, stop = max(run.first_index, self.base_index + 1), run.last_index + 1
             while index < stop:
@@ -362,7 +373,9 @@ class Log:
         if conflict <= self.last_index:
             self.truncate(conflict - 1)
         for run in entries.runs:
-            if run.last_index >= conflict:
+            if run.first_index >= conflict:
+                self.extend(run)
+            elif run.last_index >= conflict:
                 self.extend(run.starting_at(conflict))
         return conflict
 
@@ -388,14 +401,17 @@ class Log:
         """
         Return the entries from `first_index` on, at most `max_bytes` by `weight`, but at least one if there are any.
 
-        Equal arguments on an unchanged log return the same object, which is then encoded once for all peers and the
-        disk. Cost: one step per run, and passes in C over the commands' lengths.
+        Calls for the same entries return the same object, which is then encoded once for all peers and the disk.
+        Cost: one step per run, and passes in C over the commands' lengths.
         """
-        key = (first_index, self.last_index, max_bytes)
-        if self._cached_slice is None or self._cached_slice[0] != key:
-            stop = self._stop_within(first_index, max_bytes)
-            self._cached_slice = (key, LogSlice(first_index, self.runs(first_index, stop)))
-        return self._cached_slice[1]
+        if self._cached_slice is not None:
+            entries, weight, cut_at = self._cached_slice
+            is_rest = entries.last_index == self.last_index and (weight <= max_bytes or self.last_index == first_index)
+            if entries.first_index == first_index and (is_rest or 0 < cut_at == max_bytes):
+                return entries
+        entries = LogSlice(first_index, self.runs(first_index, self._stop_within(first_index, max_bytes)))
+        self._cached_slice = entries, self.weight(entries), max_bytes if entries.last_index < self.last_index else 0
+        return entries
 
     def _stop_within(self, first_index: int, max_bytes: int) -> int:
         index, at = first_index, bisect_right(self._span_firsts, first_index)
@@ -416,6 +432,8 @@ class Log:
 
     def weight(self, entries: LogSlice) -> int:
         """Return the size that counts for a message with these entries of this log."""
+        if self._cached_slice is not None and self._cached_slice[0] is entries:
+            return self._cached_slice[1]
         more_runs = max(0, len(entries.runs) - 1)
         return self.bytes_between(entries.first_index, entries.stop_index) + RUN_OVERHEAD_BYTES * more_runs
 
@@ -443,20 +461,18 @@ class Log:
         """
         Return the entries to write next, about `max_bytes` at most, but at least one if there are any.
 
-        Runs that were received or sent are reused, since they are already encoded. They have limits of their own.
+        Runs that were received or sent are reused, since they are already encoded. Received ones have their own limit.
         """
         first_index = self.written_index + 1
         received, self._received = self._received, []
         if first_index > self.last_index:
             return []
-        sent = self._cached_slice[1].runs if self._cached_slice else ()
-        for runs in (received, sent):
-            if runs and (runs[0].first_index, runs[-1].last_index) == (first_index, self.last_index):
-                self.written_index = self.last_index
-                return list(runs)
-        stop_index = self._stop_within(first_index, max_bytes)
-        self.written_index = stop_index - 1
-        return self.runs(first_index, stop_index)
+        if received and (received[0].first_index, received[-1].last_index) == (first_index, self.last_index):
+            self.written_index = self.last_index
+            return received
+        entries = self.slice(first_index, max_bytes)
+        self.written_index = entries.last_index
+        return list(entries.runs)
 
     def not_written(self) -> None:
         """Note that the disk had no room for the entries of the last `take_unwritten`."""

@@ -26,6 +26,10 @@ class ReplicationState(Enum):
     """The next entry was compacted. The peer gets a snapshot, and only heartbeats until it has it."""
 
 
+# An attribute of an Enum costs as much as a call.
+PROBE, REPLICATE = ReplicationState.PROBE, ReplicationState.REPLICATE
+
+
 @dataclass(slots=True, eq=False)
 class Progress:
     """
@@ -42,7 +46,7 @@ class Progress:
     peer was removed, and its disk may be empty now.
     """
     match_index: int = 0
-    state: ReplicationState = ReplicationState.PROBE
+    state: ReplicationState = PROBE
     confirmed_round: int = 0
     """The newest round of `ReadQueue` that the peer has confirmed."""
     awaited: tuple[int, ...] = ()
@@ -91,8 +95,8 @@ class Progress:
         self.next_index = max(self.next_index, self.match_index + 1)
         while self._in_flight and self._in_flight[0][0] <= self.match_index:
             self.in_flight_bytes -= self._in_flight.popleft()[1]
-        if is_accepted and self.state is ReplicationState.PROBE and match_index >= self.next_index - 1:
-            self._enter(ReplicationState.REPLICATE)
+        if is_accepted and self.state is PROBE and match_index >= self.next_index - 1:
+            self._enter(REPLICATE)
         return is_news
 
     def begin_snapshot(self) -> None:
@@ -101,7 +105,7 @@ class Progress:
 
     def end_snapshot(self) -> None:
         """Probe again, since the snapshot has arrived or was given up."""
-        self._enter(ReplicationState.PROBE)
+        self._enter(PROBE)
 
     def tick(self, retry_ticks: int, last_index: int) -> None:
         """Count a tick. A probe without an answer after `retry_ticks` may be repeated."""
@@ -115,15 +119,15 @@ class Progress:
 
     def may_send(self, last_index: int, max_inflight_bytes: int) -> bool:
         """Return whether to send now: a probe, or entries. The leader's log ends at `last_index`."""
-        if self.state is ReplicationState.REPLICATE:
+        if self.state is REPLICATE:
             return self.next_index <= last_index and self.in_flight_bytes < max_inflight_bytes
-        return self.state is ReplicationState.PROBE and self.probe_age_ticks is None
+        return self.state is PROBE and self.probe_age_ticks is None
 
     def sent(self, last_index: int, size: int) -> None:
         """Note a request with `size` bytes of entries up to `last_index`. A heartbeat has no entries."""
-        if self.state is ReplicationState.PROBE:
+        if self.state is PROBE:
             self.probe_age_ticks = 0
-        elif self.state is ReplicationState.REPLICATE and last_index >= self.next_index:
+        elif self.state is REPLICATE and last_index >= self.next_index:
             self.next_index = last_index + 1
             self._in_flight.append((last_index, size))
             self.in_flight_bytes += size
@@ -136,9 +140,9 @@ class Progress:
         """
         if prev_log_index <= self.match_index or self.state is ReplicationState.SNAPSHOT:
             return
-        if self.state is ReplicationState.PROBE and prev_log_index != self.next_index - 1:
+        if self.state is PROBE and prev_log_index != self.next_index - 1:
             return
-        self._enter(ReplicationState.PROBE)
+        self._enter(PROBE)
         self.next_index = max(self.match_index, min(agree_index, prev_log_index - 1)) + 1
 
     def _enter(self, state: ReplicationState) -> None:

@@ -447,6 +447,8 @@ class Raft:
 
     def is_outsider(self, server_id: str) -> bool:
         """Return whether another server is neither a member nor being added. A new server doesn't know any members."""
+        if server_id in self.memberships.current.members:
+            return False
         known = [membership.members for membership in self.memberships.since(self.commit_index)]
         return any(known) and not any(server_id in members for members in known)
 
@@ -473,14 +475,15 @@ class Raft:
         self.has_news = True
 
     def persisted(self) -> None:
-        """Note that the write in the last `Ready.persist` is durable."""
+        """Note that the write in the last `Ready.persist` is durable. `has_news` tells whether anything follows."""
         write = self._outstanding
         assert write is not None
         self._outstanding = self.write_age_ticks = None
         if write.hard_state is not None:
             self.durable_state = write.hard_state
         self.log.made_durable(write.last_index, write.last_term)
-        self._release_waiting()
+        if self._waiting:
+            self._release_waiting()
         self.role.durable_advanced()
 
     def write_refused(self) -> None:
@@ -516,7 +519,8 @@ class Raft:
         reads, self.confirmed_reads = self.confirmed_reads, []
         dropped_reads, self.dropped_reads = self.dropped_reads, []
         apply_index = min(self.commit_index, self.log.durable_index)
-        snapshots = self.role.snapshots.wanted() if isinstance(self.role, Leader) else ()
+        role = self.role
+        snapshots = role.snapshots.wanted() if isinstance(role, Leader) and role.snapshots.transfers else ()
         return Ready(messages, self._next_write(), apply_index, reads, dropped_reads, snapshots)
 
     # -- snapshots
@@ -649,7 +653,8 @@ class Raft:
         changed = self.log.merge(entries, self.commit_index)
         if changed is None:
             return False
-        self.memberships.truncate(changed - 1)
+        if changed <= self.memberships.current_index:
+            self.memberships.truncate(changed - 1)
         if configurations:
             self._note_memberships(changed)
         return True
@@ -748,7 +753,7 @@ class Raft:
     # -- inside
 
     def _release_waiting(self) -> None:
-        if not self._waiting or not self._is_state_durable:
+        if not self._is_state_durable:
             return
         released, self._waiting = self._waiting, {}
         for (receiver, _), message in released.items():

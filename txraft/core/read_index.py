@@ -15,34 +15,26 @@ class ReadQueue:
     numbered within a term, so that an old answer never confirms a newer read.
     """
 
-    __slots__ = ("_under_way", "_waiting", "read_index", "round")
+    __slots__ = ("read_index", "round", "under_way", "waiting")
 
     def __init__(self) -> None:
         self.round = 0
         """The number of the newest round, which every AppendEntries carries. 0 before the first round."""
         self.read_index = 0
         """The commit index when `round` began."""
-        self._waiting: list[int] = []
-        self._under_way: list[int] = []
-
-    @property
-    def is_under_way(self) -> bool:
-        """Whether a round is in progress."""
-        return bool(self._under_way)
-
-    @property
-    def is_due(self) -> bool:
-        """Whether a read waits for a round, and none is in progress."""
-        return bool(self._waiting) and not self._under_way
+        self.waiting: list[int] = []
+        """The ids of the reads that wait for the next round."""
+        self.under_way: list[int] = []
+        """Those of the round in progress; empty if there is none."""
 
     def request(self, read_id: int) -> None:
         """Let a read wait for the next round."""
-        self._waiting.append(read_id)
+        self.waiting.append(read_id)
 
     def begin_round(self, commit_index: int) -> None:
-        """Begin a round for all waiting reads. Call this only if `is_due`."""
-        assert self.is_due
-        self._under_way, self._waiting = self._waiting, []
+        """Begin a round for all waiting reads. There must be some, and no round in progress."""
+        assert self.waiting and not self.under_way
+        self.under_way, self.waiting = self.waiting, []
         self.round += 1
         self.read_index = commit_index
 
@@ -57,13 +49,13 @@ class ReadQueue:
 
         They are pairs of read id and index. Answer a read when the state machine has applied that index.
         """
-        if round_ < self.round or not self._under_way:
+        if round_ < self.round or not self.under_way:
             return []
-        reads, self._under_way = self._under_way, []
+        reads, self.under_way = self.under_way, []
         return [(read_id, self.read_index) for read_id in reads]
 
     def drop(self) -> list[int]:
         """Forget all reads that aren't confirmed, since this server stops leading. Return their ids."""
-        dropped = self._under_way + self._waiting
-        self._under_way, self._waiting = [], []
+        dropped = self.under_way + self.waiting
+        self.under_way, self.waiting = [], []
         return dropped

@@ -56,6 +56,7 @@ class Role:
 
     def durable_advanced(self) -> None:
         """Handle that more of this server's log is durable."""
+        self.raft.has_news = True
 
     def ignore(self, sender: str, message: Message) -> None:
         """Drop a late answer to a role that this server no longer has."""

@@ -109,7 +109,8 @@ class SnapshotProgress:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._transfers: dict[str, _Transfer] = {}
+        self.transfers: dict[str, _Transfer] = {}
+        """By server id. While there are none, `wanted` and `answered` have nothing to do."""
         self._rest_ticks: dict[str, int] = {}
 
     @property
@@ -125,21 +126,19 @@ class SnapshotProgress:
         is_there = progress.has_answered and not self._raft.leader().is_silent(server_id)
         if is_there and progress.state is not ReplicationState.SNAPSHOT and server_id not in self._rest_ticks:
             progress.begin_snapshot()
-            self._transfers[server_id] = _Transfer(progress)
+            self.transfers[server_id] = _Transfer(progress)
 
     def wanted(self) -> tuple[str, ...]:
         """Return the peers that the owner should be sending a snapshot to."""
-        if not self._transfers:
-            return ()
         return tuple(
             server_id
-            for server_id, transfer in sorted(self._transfers.items())
+            for server_id, transfer in sorted(self.transfers.items())
             if transfer.goal_index is None and transfer.sent_ticks is None and not transfer.rest_ticks
         )
 
     def answered(self, server_id: str) -> None:
         """Handle that a peer has answered an AppendEntries. It may have installed its snapshot."""
-        transfer = self._transfers.get(server_id)
+        transfer = self.transfers.get(server_id)
         if transfer is None:
             return
         progress = self._progress[server_id]
@@ -149,19 +148,19 @@ class SnapshotProgress:
             transfer.has_arrived = False
             progress.lost_snapshots = 0
         if transfer.goal_index is not None and progress.match_index >= transfer.goal_index:
-            del self._transfers[server_id]
+            del self.transfers[server_id]
 
     def tick(self) -> None:
         """Count a tick, and give up transfers without progress."""
         self._rest_ticks = {server_id: left - 1 for server_id, left in self._rest_ticks.items() if left > 1}
-        for server_id, transfer in list(self._transfers.items()):
+        for server_id, transfer in list(self.transfers.items()):
             progress = transfer.progress
             transfer.rest_ticks = max(0, transfer.rest_ticks - 1)
             transfer.age_ticks += 1
             if transfer.sent_ticks is not None:
                 transfer.sent_ticks += 1
             if self._progress.get(server_id) is not progress:
-                del self._transfers[server_id]  # it was removed; if it was added again, it may have an empty disk
+                del self.transfers[server_id]  # it was removed; if it was added again, it may have an empty disk
             elif self._is_stalled(transfer):
                 progress.lost_snapshots += MAX_ATTEMPTS
                 self._give_up(server_id)
@@ -177,7 +176,7 @@ class SnapshotProgress:
     @property
     def held_index(self) -> int | None:
         """The entries after this index stay in the log for peers; None if none are kept."""
-        held = [self._held_for(transfer) for transfer in self._transfers.values()]
+        held = [self._held_for(transfer) for transfer in self.transfers.values()]
         return min(held, default=None)
 
     def _held_for(self, transfer: _Transfer) -> int:
@@ -195,7 +194,7 @@ class SnapshotProgress:
             first_index = max(held_index, log.base_index) + 1
             if log.bytes_between(first_index, index + 1) <= self._raft.settings.max_held_bytes:
                 return held_index
-            for server_id, transfer in list(self._transfers.items()):
+            for server_id, transfer in list(self.transfers.items()):
                 if self._held_for(transfer) == held_index:
                     self._give_up(server_id)
         return index
@@ -204,7 +203,7 @@ class SnapshotProgress:
 
     def begun(self, server_id: str, index: int) -> None:
         """The owner has begun to send a snapshot that ends at `index` to a peer in `wanted`."""
-        self._transfers[server_id].index = index
+        self.transfers[server_id].index = index
 
     def advanced(self, server_id: str, has_arrived: bool = False) -> None:
         """
@@ -212,20 +211,20 @@ class SnapshotProgress:
 
         :param has_arrived: whether it has all of it now. Further attempts to send it don't count as progress.
         """
-        transfer = self._transfers[server_id]
+        transfer = self.transfers[server_id]
         if not transfer.has_arrived:
             transfer.progress.stalled_ticks = 0
         transfer.has_arrived |= has_arrived
 
     def sent(self, server_id: str) -> None:
         """The peer has received the whole snapshot. It answers when it has installed it."""
-        if server_id in self._transfers:
-            self._transfers[server_id].sent_ticks = 0
+        if server_id in self.transfers:
+            self.transfers[server_id].sent_ticks = 0
 
     def failed(self, server_id: str) -> None:
         """The transfer has failed. It is repeated after an election timeout. The log is kept meanwhile."""
-        if server_id in self._transfers:
-            transfer = self._transfers[server_id]
+        if server_id in self.transfers:
+            transfer = self.transfers[server_id]
             transfer.sent_ticks, transfer.rest_ticks = None, self._raft.settings.max_election_ticks
             transfer.progress.lost_snapshots += 1
             if transfer.progress.lost_snapshots % MAX_ATTEMPTS == 0:
@@ -233,7 +232,7 @@ class SnapshotProgress:
 
     def _give_up(self, server_id: str) -> None:
         """Stop keeping the log for a peer. After an election timeout it may get another snapshot."""
-        progress = self._transfers.pop(server_id).progress
+        progress = self.transfers.pop(server_id).progress
         self._rest_ticks[server_id] = self._raft.settings.max_election_ticks
         if progress.state is ReplicationState.SNAPSHOT:
             progress.end_snapshot()

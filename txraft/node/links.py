@@ -31,18 +31,23 @@ class Links:
             return found
         return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
 
-    def note(self) -> None:
-        """Keep links to the right servers. Call this at every flush."""
+    def note(self) -> bool:
+        """
+        Keep links to the right servers. Call this at every flush.
+
+        Return False if the name of the role, the leader and the membership are the same as at the last call.
+        """
         raft = self._raft
         is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
         # Otherwise, `_knows_the_members` depends only on who leads, which `contacts_key` has.
         if (key := (contacts_key(raft), _knows_the_members(raft) if is_leaderless else None)) == self._key:
-            return
+            return False
         self._key = key
         if (peers := self.contacts()) != self._peers:
             self._peers = peers
             self._transport.set_peers(peers)
             self.introduce(self._raft)
+        return True
 
     def introduce(self, raft: Raft) -> None:
         """Tell the core what the handshakes have said."""

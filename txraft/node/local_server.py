@@ -33,6 +33,7 @@ class LocalServer:
     """
     This server, as its parts see it. The parts know nothing else of `RaftNode`.
 
+    :ivar live: see `live_raft`.
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas.comparison`.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
         has replaced its state. See `txraft.node.leadership`.
@@ -57,6 +58,7 @@ class LocalServer:
         self.identity = Identity("", settings.server_id, 0)
         self.addresses = Addresses()
         self.raft: Raft | None = None
+        self.live: Raft | None = None
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
@@ -75,10 +77,11 @@ class LocalServer:
     def enter(self, phase: Phase) -> None:
         """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
         self.phase = max(self.phase, phase)
+        self.live = self.raft if self.phase in (Phase.RUNNING, Phase.DRAINING) else None
 
     def live_raft(self) -> Raft | None:
         """Return the core while this server may act, which is from the start until it closes or fails; else None."""
-        return self.raft if self.phase is Phase.RUNNING or self.phase is Phase.DRAINING else None
+        return self.live
 
     def arm_flush(self) -> None:
         """Flush at the end of this reactor turn."""

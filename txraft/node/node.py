@@ -650,7 +650,7 @@ class RaftNode(Service):
         raft.set_time(self._wall_ms(), int(self._clock.seconds() * 1000))
 
     def _receive(self, sender: str, messages: Sequence[Message | ClientMessage]) -> None:
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return
         self._set_time(raft)
@@ -726,7 +726,7 @@ class RaftNode(Service):
 
     def _flush(self, give_input: Callable[[Raft], None] | None = None, is_time_set: bool = False) -> None:
         """Give the core an input, if there is one, and do everything that the core then asks for."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return
         if not is_time_set:
@@ -746,6 +746,8 @@ class RaftNode(Service):
         while ready.persist is not None and self._write(raft, ready.persist):
             # A follower acknowledges these entries before it applies any.
             raft.persisted()
+            if not raft.has_news:
+                break
             ready = self._advance(raft)
         if self._server.failure is not None:
             return
@@ -813,8 +815,14 @@ class RaftNode(Service):
     def _written(self, _: None) -> None:
         if self._is_beginning_write:
             self._is_written = True
-        else:
-            self._flush(Raft.persisted)
+        elif (raft := self._server.live) is not None:
+            self._set_time(raft)
+            try:
+                raft.persisted()
+            except Exception as error:
+                self.fail_with(error)
+            if raft.has_news or self._proposals.gathered_count or self.succession.has_work:
+                self._flush(is_time_set=True)
 
     def _not_written(self, failure: Failure) -> None:
         if failure.check(NoSpace) is None:
@@ -871,12 +879,14 @@ class RaftNode(Service):
         # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
         assert self.belonging is not None
         self.belonging.note()
-        self._links.note()
+        has_changed = self._links.note()
         if (raft.term, raft.role.leader_id) != self._term_and_leader:
             self._term_and_leader, self._has_chores = (raft.term, raft.leader_id), True
+            has_changed = True
             self._peer_disks.note_leader()
             self.meters.note_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
-        self._log_lines.note(raft)
+        if has_changed:
+            self._log_lines.note(raft)
 
     def _note_leadership(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""

@@ -121,7 +121,7 @@ def _of_acceptance(step: Step, message: AppendEntriesResponse) -> Iterator[str]:
     raft, leader = step.raft, step.role
     assert isinstance(leader, Leader)
     log = raft.log
-    if message.round < leader.reads.round and leader.reads.is_under_way:
+    if message.round < leader.reads.round and leader.reads.under_way:
         yield "C03"
     # Index 1 doesn't count: every server begins with this entry, and its term is always older.
     committed_by_any = max(1, step.watch.coverage.committed_index)

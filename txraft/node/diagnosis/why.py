@@ -288,7 +288,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
         yield Reason("nothing_committed", sentence, is_out=True, grace_s=STALLED_S)
     if raft.commit_index < raft.log.last_index:
         yield from _uncommitted(server, raft, leader, transport)
-    if leader.reads.is_under_way:
+    if leader.reads.under_way:
         yield from _unconfirmed(server, raft, leader, transport)
     for server_id, progress in sorted(leader.progress.items()):
         if raft.membership.is_voter(server_id) and progress.state is ReplicationState.SNAPSHOT:
