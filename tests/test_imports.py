@@ -45,7 +45,7 @@ RULES = {
     "sessions",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
-    "typed": "compat.moved core.levels errors fingerprint interfaces machine_extras unfinished",
+    "typed": "compat.moved core.levels errors fingerprint interfaces machine_extras unfinished util.duplicates",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls",
@@ -65,7 +65,7 @@ RULES = {
     "parts seams sessions storage testing typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
     "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
-    "node.snapshots.forking parts.database typed",
+    "node.snapshots.forking parts.database typed util.duplicates",
     "admin.operations.coordination": "admin.answers admin.operations.watching admin.part_requests admin.problems "
     "frontend interfaces parts typed",
     "admin.operations.method_counts": "admin.answers interfaces",

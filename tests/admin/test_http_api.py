@@ -129,6 +129,11 @@ def test_each_server_takes_its_own_snapshot():
         ("/v1/members/add", b"[" * 60000, "the body is not valid JSON"),
         ("/v1/members/add", b"9" * 60000, "the body is not valid JSON"),
         ("/v1/users/change", b'{"name": "ann", "prefix": "\\udcff"}', "the body has text that is not UTF-8"),
+        (
+            "/v1/members/add",
+            b'{"servers": ["a"], "servers": ["b"]}',
+            'in the body, ["servers"] is given twice, with different values',
+        ),
         ("/v1/members/add", b"[]", "the body: expected an object, not an array"),
         ("/v1/members/add", b"{}", "servers: this field is required"),
         ("/v1/members/add", b'{"servers": []}', "servers: expected 1 to 100 items, not 0"),

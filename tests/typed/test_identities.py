@@ -9,8 +9,8 @@ from uuid import UUID, uuid4
 import msgspec
 import pytest
 
+from tests.support.json_calls import Cat, Colour, Dog, Options, Point, Row, Tree, echo_of
 from tests.support.simulated_api import serving
-from tests.typed.test_json import Cat, Colour, Dog, Options, Point, Row, Tree, echo_of
 from txraft import Machine, command
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.identities import identity_of_values

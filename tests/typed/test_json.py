@@ -1,20 +1,18 @@
 """The description of a machine's methods, and the mapping to JSON. The library jsonschema judges the schemas."""
 
-import dataclasses
 import datetime as dt
-import enum
 import json
 import math
 from collections import Counter, deque
 from decimal import Decimal
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import jsonschema
-import msgspec
 import pytest
 from msgspec import Meta
 
+from tests.support.json_calls import Cat, Colour, Dog, Options, Point, Row, Square, Tree, echo_of, run, started
 from txraft import Machine, before_sending, command, query
 from txraft.core.levels import Level
 from txraft.errors import UpgradePending
@@ -26,47 +24,11 @@ from txraft.typed.json.json_calls import (
     WrongArguments,
     WrongResult,
     arguments_from_texts,
-    call_from_json,
-    result_as_json,
     show_call,
 )
 from txraft.typed.json.json_schemas import Schemas
 from txraft.typed.json.json_values import count_items, dumps, loads, pieces
 from txraft.typed.state_machine import TypedStateMachine
-
-
-class Colour(enum.Enum):
-    RED = "red"
-    BLUE = "blue"
-
-
-@dataclasses.dataclass(frozen=True)
-class Point:
-    x: int
-    y: float = 0.5
-
-
-@dataclasses.dataclass
-class Tree:
-    children: list["Tree"] = dataclasses.field(default_factory=list)
-
-
-class Row(NamedTuple):
-    name: str
-    count: int = 1
-
-
-class Options(TypedDict):
-    size: int
-    note: NotRequired[str]
-
-
-class Cat(msgspec.Struct, tag=True, rename="camel"):
-    lives_left: int = 9
-
-
-class Dog(msgspec.Struct, tag=True):
-    name: str
 
 
 class Overdrawn(Exception):
@@ -109,26 +71,6 @@ class Bank(Machine):
         return self.balances.get(account)
 
 
-def started(machine):
-    replica = TypedStateMachine(machine)
-    replica.apply(1, [replica.next_upgrade(Level.V0_3, True)], 0)
-    return replica
-
-
-def run(replica, name, arguments):
-    method = describe_machine(replica).method(name)
-    call = call_from_json(method, arguments)
-    return result_as_json(method, replica.apply(2, [call], 0)[0] if method.is_command else replica.query(call))
-
-
-def echo_of(kind):
-    def echo(self, value):
-        return value
-
-    echo.__annotations__ = {"value": kind, "return": kind}
-    return started(type("Echo", (Machine,), {"echo": query(echo)}))
-
-
 def is_valid(value, make):
     schemas = Schemas()
     schema = make(schemas) | {"$defs": schemas.components}
@@ -138,7 +80,7 @@ def is_valid(value, make):
 
 TYPES = [
     *(None, bool, int, float, str, bytes, Decimal, UUID, dt.date, dt.time, dt.datetime, dt.timedelta, Any, Colour),
-    *(Point, Tree, Row, Options, Cat, Cat | Dog, int | None, int | float, float | str, dt.timedelta | None),
+    *(Square, Point, Tree, Row, Options, Cat, Cat | Dog, int | None, int | float, float | str, dt.timedelta | None),
     *(list[int], set[int], set[Any], tuple[int, str], tuple[int, ...], Literal[1, "a"], list[Point] | None),
     *(dict[str, int], dict[int, int], dict[Colour, int], dict[bool, int], dict[dt.date, int], dict[Decimal, int]),
     *(Annotated[int, Meta(ge=1, le=5)], Annotated[str, Meta(min_length=2, pattern="^a")]),
@@ -311,7 +253,13 @@ def test_outcomes():
         (str | None, "null", '"null"', '"null"'),
         (int, "-5", "-5", "-5"),
         (int, "five", None, None),
-        (int | None, "None", None, "null"),
+        (int | None, "None", "null", "null"),
+        (int | None, "null", "null", "null"),
+        (int, "null", None, None),
+        (bytes | None, "null", '"null"', '"null"'),
+        (list[int], "\ufeff[1]", "[1]", "[1]"),
+        (Any, '{"a": 1, "a": 2}', None, None),
+        (str | dict[int, int], '{"1": 1, "1.0": 2}', None, None),
         (int | str, "5", "5", "5"),
         (float, "nan", None, None),
         (Decimal, "0.10", '"0.10"', '"0.10"'),
@@ -321,7 +269,7 @@ def test_outcomes():
         (Colour, "RED", None, '"red"'),
         (dt.timedelta, "1.5", "1.5", "1.5"),
         (dt.timedelta, "1h30m", None, "5400"),
-        (dt.datetime, "2030-01-02 10:00Z", None, '"2030-01-02T10:00:00Z"'),
+        (dt.datetime, "2030-01-02 10:00Z", '"2030-01-02T10:00:00Z"', '"2030-01-02T10:00:00Z"'),
         (Any, "5", "5", "5"),
         (Any, "ann", None, '"ann"'),
         (list[int], "[1, 2]", "[1,2]", "[1,2]"),

@@ -19,7 +19,7 @@ from msgspec import inspect as kinds
 from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.typed.json.description import MethodInfo
-from txraft.typed.json.json_calls import arguments_from_texts
+from txraft.typed.json.json_calls import arguments_from_body, arguments_from_texts
 from txraft.typed.json.json_types import DICTS, RECORDS, SETS, alternatives, is_array
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 
@@ -68,7 +68,7 @@ def _from_body(exchange: BaseExchange) -> Any:
     if len(body) > MAX_VALUES and _count_roughly(body) > 2 * MAX_VALUES:
         raise _too_many("the body")
     try:
-        return loads(body)
+        return arguments_from_body(body)
     except ValueError as error:
         raise Problem(Kind.BAD_REQUEST, f"the body isn't JSON: {error}") from None
 

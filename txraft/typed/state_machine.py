@@ -50,6 +50,7 @@ from txraft.typed.calls.packs import calls_in, encode_outcomes
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import BugLog, Count
+from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
 from txraft.typed.model.machine import IN_PACK, OF_ENTRY, Machine, has_store, lost_timers, make
@@ -382,7 +383,7 @@ class TypedStateMachine(MachineExtras):
         """Return the outcome of a call that has raised an exception. `count` is None if its method hasn't run."""
         if isinstance(error, BUGS):
             self.bug = error, lines_of(error)
-        outcome = encode_error(error, self._is_current, self._modules)
+        outcome = encode_error(error, self._is_current, self._modules, attributes_as_json(error))
         if count is not None:
             count.errors += 1
             # The SQL of a new version fails until its tables are active, on standby and in a replay.

@@ -22,6 +22,7 @@ from twisted.web.http import Request
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
 from txraft.node.deployments.migrations import without_exception
 from txraft.seams import ISnapshotReader
+from txraft.util.duplicates import DuplicateName, require_unique_names
 
 MAX_BODY_BYTES = 64 * 1024
 """The server refuses longer request bodies."""
@@ -131,11 +132,13 @@ def read_json(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
         raise BadRequest(f"Content-Type: expected application/json, {shown}")
     try:
         value = json.loads(body)
-        json.dumps(value, ensure_ascii=False).encode()
+        require_unique_names(body, json.dumps(value, ensure_ascii=False).encode())
+    except DuplicateName as error:
+        raise BadRequest(f"in the body, {error}") from None
     except UnicodeEncodeError:
         # JSON allows half of a surrogate pair. `raftctl` sends that for an argument that isn't UTF-8.
         raise BadRequest("the body has text that is not UTF-8") from None
-    except (ValueError, RecursionError):
+    except (ValueError, ArithmeticError, RecursionError):
         raise BadRequest("the body is not valid JSON") from None
     return checked(value, fields)
 

@@ -359,10 +359,13 @@ def _limit(values: int) -> Spend:
 
 def _parsed(argument: tuple[str, str]) -> tuple[str, Any]:
     from txraft.typed.json.json_values import loads, printable
+    from txraft.util.duplicates import DuplicateName
 
     name, text = argument
     try:
-        return name, loads(text)
+        return name, loads(text.removeprefix("\ufeff"))
+    except DuplicateName as error:
+        raise BadArgument(f"{printable(name[:80])}{error}", name) from None
     except ValueError as error:
         raise BadArgument(f"{printable(name[:80])}: this isn't JSON: {error}", name) from None
 

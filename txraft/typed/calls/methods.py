@@ -43,6 +43,9 @@ Method = Callable[..., Any]
 PLAIN = (type(None), bool, int, float, str, bytes)
 """What an exception may carry to the caller, as arguments and attributes."""
 
+AS_JSON = "__json__"
+"""The attribute of an outcome's exception that has the other attributes, as a JSON object in a text."""
+
 STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, DatabaseFailed)
 """What stops the server if a machine raises it. These depend on the server, so they can't be a call's outcome."""
 
@@ -200,12 +203,15 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     return b"=" + data
 
 
-def encode_error(error: BaseException, is_current: bool = True, modules: Mapping[str, str] = {}) -> bytes:
+def encode_error(
+    error: BaseException, is_current: bool = True, modules: Mapping[str, str] = {}, as_json: str = ""
+) -> bytes:
     """
     Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
 
     :param is_current: see `encode_result`.
     :param modules: the names by which clients know modules, such as `bank` for `bank_v1`.
+    :param as_json: see `AS_JSON`.
     """
     kind = type(error)
     module = modules.get(kind.__module__, kind.__module__)
@@ -214,7 +220,11 @@ def encode_error(error: BaseException, is_current: bool = True, modules: Mapping
         arguments = error.args if all(type(each) in PLAIN for each in error.args) else (str(error),)
         attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}
         attributes["__notes__"] = [*getattr(error, "__notes__", ()), *lines_of(error)]
-        return b"!" + (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
+        data = (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
+        # A session keeps no answer of more than 64 KiB, and the addition must not cost a caller its exception.
+        if as_json and is_current and len(data) < 32 << 10:
+            data = _ERROR.encode_exactly((name, arguments, attributes | {AS_JSON: as_json}))
+        return b"!" + data
     except Exception:
         # An exception from here would stop the server, and `error` may hold anything, such as broken Unicode.
         return b"!" + _ERROR.encode((name, ("its text can't be encoded",), {}))
@@ -253,6 +263,7 @@ def error_in(outcome: bytes) -> str:
 
 def _decode_error(method: Method, data: bytes) -> Exception:
     name, arguments, attributes = _ERROR.decode_exactly(data)
+    attributes.pop(AS_JSON, None)
     kind = _find(method, name.split("."))
     if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
         # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.

@@ -7,18 +7,21 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from txraft.errors import CommandFailed
-from txraft.typed.calls.methods import decode_outcome, encode_call, error_in, error_parts, signature_of, unwrap
+from txraft.typed.calls.methods import AS_JSON, decode_outcome, encode_call, error_in, error_parts, signature_of, unwrap
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.json.description import MethodInfo, ParameterInfo, quoted, suggestion
-from txraft.typed.json.json_types import Mismatch, from_json, from_text
-from txraft.typed.json.json_values import dumps, printable, readable
+from txraft.typed.json.json_types import Mismatch, from_json, from_text, given_twice
+from txraft.typed.json.json_values import dumps, loads, printable, readable
 from txraft.typed.model.machine import EPOCH
 from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import LEADER
 from txraft.typed.values.encoding import Codec, is_deep
+from txraft.util.duplicates import DuplicateName
 
 MAX_SHOWN_BYTES = 16 << 10
 """Of a longer call, only the name and the size are shown."""
@@ -49,7 +52,7 @@ class MethodRaised(Exception):
 
     :ivar name: the name of the exception's class, without its module.
     :ivar message: its text, as it is.
-    :ivar attributes: its attributes that are numbers, texts or bytes. `dumps` writes them.
+    :ivar attributes: see `txraft.typed.json.json_errors`. `dumps` writes them.
     :ivar notes: such as the lines that raised it. They are for operators, and not for a client of another party.
     """
 
@@ -60,6 +63,21 @@ class MethodRaised(Exception):
 
 class WrongResult(Exception):
     """The command or query has run, but its result doesn't have the annotated type. That is a bug in the class."""
+
+
+def arguments_from_body(body: bytes) -> Any:
+    """
+    Return the arguments for `call_from_json` from a JSON text.
+
+    :raises ValueError: see `loads`.
+    :raises WrongArguments: a name has two values.
+    """
+    try:
+        return loads(body)
+    except DuplicateName as error:
+        name = printable(str(error.path[0])[:80])
+        mismatch = given_twice(error.path[1:])
+        raise WrongArguments(f"{name}{mismatch.where}: {mismatch}", name) from None
 
 
 def call_from_json(method: MethodInfo, arguments: object) -> bytes:
@@ -116,7 +134,7 @@ def arguments_from_texts(
         try:
             arguments[name] = from_text(text, parameter.kind, by_hand)
         except Mismatch as error:
-            raise WrongArguments(f"{name}: {error}", name) from None
+            raise WrongArguments(f"{name}{error.where}: {error}", name) from None
     return arguments
 
 
@@ -163,6 +181,8 @@ def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
 def _described(method: MethodInfo, outcome: bytes) -> MethodRaised:
     name, arguments, attributes = error_parts(outcome)
     notes = [*map(str, attributes.pop("__notes__", ()))]
+    if isinstance(as_json := attributes.pop(AS_JSON, None), str):
+        attributes |= msgspec.json.decode(as_json)
     message = ", ".join(map(str, arguments))
     try:
         decode_outcome(method.function, outcome)

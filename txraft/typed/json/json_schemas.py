@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as kinds
 
+from txraft.typed.json.computed_fields import computed_fields
 from txraft.typed.json.description import MethodInfo, ParameterInfo, own_doc
 from txraft.typed.json.json_types import (
     BYTES,
@@ -141,6 +142,8 @@ class Schemas:
             has_default = field.default is not msgspec.NODEFAULT
             if is_input and has_default:
                 properties[field.encode_name] |= _default(field.default, field.type)
+            if is_input and field.name in computed_fields(kind.cls):
+                continue
             if field.required or (not is_input and (has_default or field.default_factory is not msgspec.NODEFAULT)):
                 required.append(field.encode_name)
         return _row([*properties.values()], len(required)) if is_array(kind) else _object(properties, required)

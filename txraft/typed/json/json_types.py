@@ -8,19 +8,28 @@ lose data or can't be described exactly, so `_read` first brings JSON into the f
 from __future__ import annotations
 
 import base64
+import contextlib
 import datetime as dt
 import enum
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
-from typing import Any
+from typing import Any, Literal, Union
+from uuid import UUID
 
 import msgspec
 from msgspec import inspect as kinds
 
+from txraft.typed.json.computed_fields import annotations_of, computed_fields
+from txraft.typed.json.identities import identity
+from txraft.typed.json.json_times import TIMES, as_rfc_3339, why_no_time
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads, name_of, printable, readable
 from txraft.typed.values.encoding import MAX_DEPTH
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import record_of
+from txraft.typed.values.types import is_inexact
+from txraft.util.duplicates import DuplicateName
 
 _LEAP_YEAR = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:0[48]|[2468][048]|[13579][26])00)"
 _YEAR = "(?:[1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9])"
@@ -57,6 +66,15 @@ class Mismatch(ValueError):
         self.where = where
 
 
+class _Refused(Mismatch):
+    """JSON has the form of a type, so it is meant for that type. But it breaks another rule."""
+
+
+def given_twice(path: Sequence[int | str]) -> Mismatch:
+    """Return the error for a `DuplicateName` at this place."""
+    return _Refused("it is given twice, with different values", "".join(map(_step, path)))
+
+
 def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     """
     Return the value of a type that JSON stands for.
@@ -65,16 +83,23 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     :param kind: what `msgspec.inspect.type_info` says of the annotation.
     :raises Mismatch: it stands for none.
     """
-    plain = _read(value, kind, 1)
+    return _made(msgspec.convert, _read(value, kind, 1), annotation)
+
+
+def _made(make: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that makes values, and so runs the user's code."""
     try:
-        return msgspec.convert(plain, annotation)
+        return make(*arguments)
     except msgspec.ValidationError as error:
         why, _, where = str(error).partition(" - at `")
         why = why.replace("`", "").replace("Expected", "expected", 1)
-        raise Mismatch(printable(why), where.rpartition("$")[2].rstrip("`")) from None
+        step = re.fullmatch(r"expected float that's a multiple of (\d+\.\d+)", why)
+        if step and is_inexact(float(step[1])):
+            why += f"; no float is exactly {step[1]}, so the class should use a Decimal or an int instead"
+        raise _Refused(printable(why), where.rpartition("$")[2].rstrip("`")) from None
     except BaseException as error:
         # A `__post_init__` may raise anything.
-        raise Mismatch(printable(f"{type(error).__name__}: {error}")) from None
+        raise _Refused(printable(f"{type(error).__name__}: {error}")) from None
 
 
 def alternatives(kind: Any) -> list[Any]:
@@ -154,7 +179,8 @@ def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
             return _read_scalar(value, each)
         except _OtherKind:
             continue
-    raise Mismatch(f"expected {' or '.join(map(_expected, alternatives(kind)))}, got {_shown(value)}")
+    cause = next((f"; {cause}" for each in members if (cause := _cause(value, each))), "")
+    raise Mismatch(f"expected {' or '.join(map(_expected, alternatives(kind)))}, got {_shown(value)}{cause}")
 
 
 _LAST = kinds.TimeDeltaType | kinds.DecimalType
@@ -180,12 +206,11 @@ def _read_scalar(value: Any, kind: Any) -> Any:
             value, choices = _integer(value) if _is_number(value) else value, choices_of(kind)
             if type(value) is int if choices is None else (type(value), value) in [(type(it), it) for it in choices]:
                 return value
+        case kinds.DateTimeType() | kinds.TimeType() if type(value) is str:
+            value = as_rfc_3339(value, kind)
     if type(value) is not str or not (pattern := pattern_of(kind)) or not re.fullmatch(pattern, value):
         raise _OtherKind
-    if isinstance(kind, BYTES):
-        return base64.b64decode(value)
-    # msgspec would round nanoseconds, even into the next year.
-    return re.sub(r"(?<=:\d\d\.\d{6})\d+", "", value)
+    return base64.b64decode(value) if isinstance(kind, BYTES) else value
 
 
 def _is_number(value: object) -> bool:
@@ -229,8 +254,12 @@ def _read_compound(value: Any, kind: Any, depth: int) -> Any:
     if len(types) != len(value):
         raise Mismatch(f"expected {len(types)} items, got {len(value)}")
     items = tuple(_inside(place, _read, item, types[place], depth) for place, item in enumerate(value))
-    if isinstance(kind, SETS) and len({*map(dumps, items)}) < len(items):
-        raise Mismatch("it is a set, but has an item twice")
+    if isinstance(kind, SETS):
+        if len({*map(dumps, items)}) < len(items):
+            raise Mismatch("it is a set, but has an item twice")
+        for first, second, are_same in _equal_keys(items, kind.item_type):
+            if not are_same:
+                raise _Refused(f"it differs from item {first}, but a set would keep only one of them", _step(second))
     return items
 
 
@@ -245,10 +274,69 @@ def _read_any(value: Any, kind: kinds.AnyType, depth: int) -> Any:
 
 
 def _read_dict(value: dict[str, Any], kind: Any, depth: int) -> dict[Any, Any]:
-    return {
-        _inside(name, _read_key, name, kind.key_type, depth): _inside(name, _read, item, kind.value_type, depth)
-        for name, item in value.items()
-    }
+    keys = [_inside(name, _read_key, name, kind.key_type, depth) for name in value]
+    items = [_inside(name, _read, item, kind.value_type, depth) for name, item in value.items()]
+    names: list[str] = []
+    for first, second, are_same in _equal_keys(keys, kind.key_type):
+        names = names or [*value]
+        one, other = names[first], names[second]
+        if not are_same:
+            raise _Refused(f"it differs from the key {_shown(one)}, but a dict would keep only one", _step(other))
+        if identity(value[one]) != identity(value[other]):
+            both = _converted([items[first], items[second]], kind.value_type)
+            if not both or identity(both[0]) != identity(both[1]):
+                raise _Refused(f"it is the same key as {_shown(one)}, with another value", _step(other))
+    return dict(zip(keys, items, strict=True))
+
+
+def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, int, bool]]:
+    """
+    Yield the places of two keys that are equal once they have their type, such as a UUID in upper and in lower case.
+
+    The third item says whether they also are the same. `1` and `true` aren't, nor are records that ignore a field.
+    """
+    if len(keys) < 2:
+        return
+    made = keys if isinstance(kind, kinds.StrType | kinds.IntType) else _converted(keys, kind)
+    places: dict[Any, int] = {}
+    # If they can't be keys, `msgspec.convert` says so later.
+    with contextlib.suppress(Exception):
+        if len({*made}) < len(made):
+            for place, key in enumerate(made):
+                if (first := places.setdefault(key, place)) != place:
+                    yield first, place, identity(made[first]) == identity(key)
+
+
+def _converted(plain: Sequence[Any], kind: kinds.Type) -> list[Any]:
+    """Return what `_read` has returned as values of their type. Return nothing if one of them is refused."""
+    try:
+        return [*_made(msgspec.convert, plain, list[_annotation(kind)])]  # type: ignore[misc]
+    except Mismatch:
+        return []
+
+
+_CLASSES = (bool, int, float, str, bytes, bytearray, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
+_BY_KIND: dict[type, Any] = {type(kinds.type_info(each)): each for each in (*_CLASSES, None, list, set, frozenset)}
+
+
+def _annotation(kind: Any) -> Any:
+    """Return an annotation that makes the same values as a type, and has no limits."""
+    match kind:
+        case kinds.Metadata():
+            return _annotation(kind.type)
+        case kinds.UnionType():
+            return Union[tuple(map(_annotation, kind.types))]  # noqa: UP007
+        case kinds.LiteralType():
+            return Literal[kind.values]
+        case kinds.TupleType():
+            return tuple[*map(_annotation, kind.item_types)]  # type: ignore[misc]
+        case kinds.VarTupleType():
+            return tuple[_annotation(kind.item_type), ...]  # type: ignore[misc]
+        case kinds.CollectionType():
+            return _BY_KIND[type(kind)][_annotation(kind.item_type)]
+    if isinstance(kind, DICTS):
+        return dict[_annotation(kind.key_type), _annotation(kind.value_type)]  # type: ignore[misc]
+    return getattr(kind, "cls", None) or _BY_KIND.get(type(kind), Any)
 
 
 def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
@@ -256,13 +344,18 @@ def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
     if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in members):
         return _whole_text(name)
     if not any(isinstance(each, kinds.DecimalType) for each in members):
+        value = None
         try:
             value = loads(name)
             # One key has one name.
             if not isinstance(value, str) and (type(value) is not int or name_of(value) == name):
                 return _read(value, kind, depth)
+        except DuplicateName as error:
+            raise given_twice(error.path) from None
         except ValueError:
-            pass  # It may be a text, such as a date.
+            # It may be a text, such as a date.
+            if isinstance(value, list | dict) and not fits(name, kind):
+                raise
     return _read(name, kind, depth)
 
 
@@ -276,7 +369,7 @@ def _read_row(value: Any, kind: Any, depth: int) -> tuple[Any, ...]:
     return tuple(_inside(place, _read, item, types[place], depth) for place, item in enumerate(value))
 
 
-def _read_record(value: Any, kind: Any, depth: int) -> _Fields:
+def _read_record(value: Any, kind: Any, depth: int) -> Any:
     tag_field = getattr(kind, "tag_field", None)
     if not isinstance(value, dict) or (tag_field and dumps(value.get(tag_field)) != dumps(kind.tag)):
         raise _OtherKind
@@ -284,21 +377,46 @@ def _read_record(value: Any, kind: Any, depth: int) -> _Fields:
     for name in value:
         if name not in types and name != tag_field:
             raise Mismatch(f"{kind.cls.__name__} has no field {_shown(name)}; it has {', '.join(types) or 'none'}")
-    return _Fields(
+    fields = _Fields(
         {
             name: _inside(name, _read, item, types[name], depth) if name in types else item
             for name, item in value.items()
         }
     )
+    if len(fields) < len(types) and not computed_fields(kind.cls) <= fields.keys():
+        return _completed(fields, kind)
+    return fields
+
+
+def _completed(fields: _Fields, kind: Any) -> Any:
+    """Return a dataclass whose `__post_init__` has set the fields that are left out. msgspec would demand them."""
+    about, annotations = record_of(class_of(kind.cls)), annotations_of(kind.cls)
+    [record] = records = about.make(1)
+    for name in about.fields:
+        if name in fields:
+            about.set(records, name, [_inside(name, _made, msgspec.convert, fields[name], annotations[name])])
+        elif about.has_default(name):
+            _made(about.set_default, records, name)
+        elif name not in computed_fields(kind.cls):
+            raise _Refused(f"Object missing required field {name}")
+    _made(record.__post_init__)
+    for name in about.fields:
+        if not hasattr(record, name):
+            raise _Refused(f"Object missing required field {name}, which its __post_init__ doesn't set")
+    return record
 
 
 def _inside(step: int | str, read: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return read(*arguments)
     except Mismatch as error:
-        is_field = isinstance(step, str) and step.isidentifier() and len(step) < 60
-        error.where = (f".{step}" if is_field else f"[{_shown(step)}]") + error.where
+        error.where = _step(step) + error.where
         raise
+
+
+def _step(step: int | str) -> str:
+    is_field = isinstance(step, str) and step.isidentifier() and len(step) < 60
+    return f".{step}" if is_field else f"[{_shown(step)}]"
 
 
 _EXPECTED: tuple[tuple[Any, str], ...] = (
@@ -333,6 +451,57 @@ def _expected(kind: Any) -> str:
     return next((text for classes, text in _EXPECTED if isinstance(kind, classes)), "a value that JSON doesn't have")
 
 
+def _cause(value: Any, kind: Any) -> str:
+    """Return why a value that looks like one of a type is refused. Empty if `_expected` says enough."""
+    if isinstance(value, dict) and (field := getattr(kind, "tag_field", None)) and not is_array(kind):
+        return f"its {field} is {_shown(value[field])}" if field in value else f"it has no member {_shown(field)}"
+    if isinstance(kind, kinds.TimeDeltaType) and _is_number(value):
+        return "a duration has at most 999,999,999 days"
+    if isinstance(kind, _NUMBERS) and isinstance(value, Decimal) and value.is_finite() and not _is_number(value):
+        return f"a number has at most {MAX_DIGITS} digits"
+    if type(value) is not str or isinstance(kind, _COMPOUND):
+        return ""
+    if isinstance(kind, _NUMBERS) and re.fullmatch("[+-]?(?:nan|inf|infinity)", value, re.IGNORECASE):
+        return "a number must be finite"
+    if isinstance(kind, BYTES):
+        return _why_no_bytes(value)
+    if " " in value and any(_is_read(each, kind) for each in _as_text("+".join(value.rsplit(" ", 1)))):
+        return _PLUS
+    if isinstance(kind, TIMES | kinds.DateType):
+        return why_no_time(value, kind)
+    if any(_is_read(each, kind) for each in _literal(value)):
+        return "write it without quotes" if value.islower() or not value.isalpha() else f"write {value.lower()}"
+    if isinstance(kind, kinds.EnumType) and value in kind.cls.__members__:
+        return f"write the member's value, {_shown(kind.cls[value].value)}, instead of its name"
+    return ""
+
+
+_NUMBERS = kinds.IntType | kinds.FloatType | kinds.DecimalType | kinds.TimeDeltaType
+_PLUS = "in a URL, + stands for a space, so write it as %2B"
+
+
+def _why_no_bytes(text: str) -> str:
+    if not re.fullmatch(r"[\w+/= \r\n-]*", text, re.ASCII):
+        return ""
+    if "\n" in text:
+        return "leave out the line breaks"
+    if " " in text:
+        return _PLUS
+    if "-" in text or "_" in text:
+        return "use + and / instead of - and _"
+    if len(text) % 4:
+        return "pad it with = to a multiple of four characters"
+    return f"it has {len(text.rstrip('=')) * 3 // 4} bytes" if re.fullmatch(_base64_pattern(0, None), text) else ""
+
+
+def _is_read(value: object, kind: Any) -> bool:
+    try:
+        _read_scalar(value, kind)
+    except (_OtherKind, Mismatch):
+        return False
+    return True
+
+
 def _shown(value: object) -> str:
     if isinstance(value, list | dict):
         return "an array" if isinstance(value, list) else "an object"
@@ -347,24 +516,31 @@ def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
     """
     Return the JSON that a text from a query string or a shell stands for. The type decides: `20` may be a text.
 
-    :param by_hand: a person has typed it. Also accept `5m`, `yes`, `None`, the name of an enum's member, a time
-        without seconds, and a text without quotes where arrays or objects are possible, too.
+    :param by_hand: a person has typed it. Also accept `5m`, `yes`, the name of an enum's member, and a text
+        without quotes where arrays or objects are possible, too.
     :raises Mismatch: the text must be JSON, and isn't.
     """
     members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
     if not is_plain(kind):
         try:
-            value = loads(text)
+            value = loads(text[1:] if text[:1] == "\ufeff" and not fits(text, kind) else text)
             if not by_hand or fits(value, kind) or not fits(text, kind):
                 return value
+        except DuplicateName as error:
+            raise given_twice(error.path) from None
         except ValueError as error:
             if not by_hand or not any(fits(each, kind) for each in _meanings(text, members)):
                 expected = " or ".join(map(_expected, members))
                 raise Mismatch(f"expected {expected} as JSON, got {_shown(text)}: {error}") from None
     if any(isinstance(each, kinds.StrType) for each in members) and len(members) == 1:
         return text
-    meanings = _meanings(text, members) if by_hand else [*_literal(text), text]
+    meanings = _meanings(text, members) if by_hand else _as_text(text)
     return next((each for each in meanings if fits(each, kind)), meanings[0] if _NUMBER.fullmatch(text) else text)
+
+
+def _as_text(text: str) -> list[Any]:
+    """Return what a program may mean by a text, the most likely first. For `bytes`, `null` is base64."""
+    return [*_literal(text), text, *([None] if text in ("null", "None") else [])]
 
 
 def _literal(text: str) -> list[Any]:
@@ -386,8 +562,6 @@ def _meanings(text: str, members: list[Any]) -> list[Any]:
         elif isinstance(each, kinds.TimeDeltaType) and re.fullmatch(f"-?(?:{_SPAN})+", text):
             seconds = sum(Decimal(count) * _UNITS[unit] for count, unit in re.findall(_SPAN, text))
             found.append(-seconds if text.startswith("-") else seconds)
-        elif isinstance(each, kinds.DateTimeType | kinds.TimeType):
-            found.append(re.sub(r"(^|T)(\d\d:\d\d)(?=$|[Zz+-])", r"\1\2:00", text.replace(" ", "T", 1)))
     return found
 
 
@@ -395,6 +569,6 @@ def fits(value: object, kind: kinds.Type) -> bool:
     """Return whether JSON has the form of a type. Limits such as `ge=0` don't count."""
     try:
         _read(value, kind, 1)
-    except Mismatch:
-        return False
+    except Mismatch as error:
+        return isinstance(error, _Refused)
     return True

@@ -7,6 +7,7 @@ What is written depends on the value alone, and not on an annotation: a state ma
 from __future__ import annotations
 
 import base64
+import codecs
 import contextlib
 import datetime as dt
 import enum
@@ -26,6 +27,7 @@ import msgspec
 
 from txraft.typed.values.encoding import sorted_items
 from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.util.duplicates import require_unique_names
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 """What stands for the floats that JSON has no number for."""
@@ -43,10 +45,15 @@ def loads(data: bytes | str) -> Any:
     """
     Return the value of a JSON text. A number with a fraction or an exponent is a `Decimal`, so it loses no digit.
 
-    :raises ValueError: the text isn't JSON. The message says why.
+    Bytes may begin with a byte order mark, which programs on Windows write.
+
+    :raises ValueError: the text isn't JSON. The message says why. It is a `DuplicateName` if a value would be lost.
     """
     try:
-        return _decode(data)
+        data = data.encode() if isinstance(data, str) else data.removeprefix(codecs.BOM_UTF8)
+        value = _decode(data)
+        require_unique_names(data, _encode(value))
+        return value
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
     except UnicodeError:
@@ -54,7 +61,28 @@ def loads(data: bytes | str) -> Any:
     except (ArithmeticError, msgspec.ValidationError):
         raise ValueError(f"a number has more than {MAX_DIGITS} digits") from None
     except msgspec.DecodeError as error:
-        raise ValueError(str(error).removeprefix("JSON is malformed: ")) from None
+        raise ValueError(_why_no_json(data, str(error).removeprefix("JSON is malformed: "))) from None
+
+
+def _why_no_json(data: Any, why: str) -> str:
+    """Add the usual causes to msgspec's message."""
+    if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in data[:2]:
+        return "it looks like UTF-16 or UTF-32; send UTF-8"
+    if "surrogate" in why or re.search(rb'\\u[dD][89abAB]\w\w"[]}]*$', data[-12:]):
+        return "a text has half of a surrogate pair, which isn't valid Unicode"
+    if not (found := re.search(r"\(byte (\d+)\)", why)):
+        return why
+    rest = data[int(found[1]) :][:20]
+    cause = next((f"; {cause}" for beginnings, cause in _CAUSES if rest.startswith(beginnings)), "")
+    return f"{why} at `{printable(rest.decode(errors='replace'))}`{cause}" if rest else why
+
+
+_CAUSES = (
+    ((b"NaN", b"Infinity"), "a number must be finite"),
+    ((b"'", "\u201c".encode()), "a text needs straight double quotes"),
+    ((b"True", b"False", b"None"), "write true, false or null"),
+    ((b"//", b"/*"), "JSON has no comments"),
+)
 
 
 def dumps(value: object) -> bytes:

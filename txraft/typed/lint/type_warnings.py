@@ -12,16 +12,20 @@ import typing
 from collections.abc import Iterator
 from typing import Annotated, Any
 
+from msgspec import inspect
+
+from txraft.typed.calls.methods import signature_of
 from txraft.typed.model.machine import OWN_PARTS, make
 from txraft.typed.model.parts import layout_of, parts_in
 from txraft.typed.values.encoding import Codec, inner_values, parts_of
 from txraft.typed.values.substitutes import package_of, substitute_for
+from txraft.typed.values.types import is_inexact
 from txraft.typed.versions.schemas import types_of
 
 
 def surprises(machine: Any) -> list[str]:
     """Return the warnings for a class that can be served, and for its parts."""
-    return [*dict.fromkeys([*_changed_values(machine), *_ignored_checks(machine)])]
+    return [*dict.fromkeys([*_changed_values(machine), *_ignored_checks(machine), *_inexact_steps(machine)])]
 
 
 def _changed_values(machine: Any) -> Iterator[str]:
@@ -70,6 +74,27 @@ def _advice(old: object) -> str:
     if package_of(type(old)) == "collections" or hasattr(old, "__attrs_attrs__"):
         return substitute_for(type(old))
     return "let the value and the annotation have the same type"
+
+
+def _inexact_steps(machine: Any) -> Iterator[str]:
+    """msgspec divides floats. The servers decode each call with it, so a kinder check would change old entries."""
+    for part in layout_of(machine).parts.values():
+        places = dict(part.attributes)
+        for name, method in part.methods.items():
+            places |= {f"{name}({key})": kind for key, kind in _hints(method).items()}
+        for place, kind in places.items():
+            for each in parts_of(kind):
+                if isinstance(each, inspect.FloatType) and each.multiple_of and is_inexact(step := each.multiple_of):
+                    yield (
+                        f"{part.title}.{place}: multiple_of={step} refuses most multiples, since no float is exactly "
+                        f"{step}; use an int, such as cents, or a Decimal that the command checks"
+                    )
+
+
+def _hints(method: Any) -> dict[str, Any]:
+    about = signature_of(method)
+    result = typing.get_type_hints(method, include_extras=True).get("return", Any)
+    return {**dict(zip(about.names, about.types, strict=True)), "result": result}
 
 
 def _ignored_checks(machine: Any) -> Iterator[str]:

@@ -14,6 +14,7 @@ Types of values as plain data, so that versions of a machine can be compared.
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any
 
 from msgspec import inspect
@@ -51,6 +52,11 @@ def _describe_class(kind: Any, outer: tuple[type, ...]) -> Description:
     is_row = isinstance(kind, inspect.NamedTupleType) or getattr(kind, "array_like", False)
     fields = [[field.encode_name, _describe(field.type, (*outer, kind.cls)), field.required] for field in kind.fields]
     return ["row" if is_row else "record", name, *fields]
+
+
+def is_inexact(step: float) -> bool:
+    """Return whether a float differs from the number that its author wrote, as 0.01 does and 0.25 doesn't."""
+    return Decimal(step) != Decimal(repr(step))
 
 
 def reads(new: Description, old: Description) -> bool:

@@ -1,0 +1,68 @@
+"""The attributes of an exception that only its JSON has, such as a `Decimal`. An outcome has the plain ones anyway."""
+
+from __future__ import annotations
+
+import datetime as dt
+import enum
+from collections import deque
+from collections.abc import Mapping
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from txraft.typed.calls.methods import PLAIN, STOPPING
+from txraft.typed.json.json_values import dumps, open_up
+from txraft.typed.values.records import RECORD, family_of
+
+MAX_BYTES = 4096
+"""How long their JSON may be. An attribute may refer to the whole state, and servers convert it in `apply`."""
+
+MAX_DEPTH = 16
+
+_SCALARS = (*PLAIN, enum.Enum, bytearray, dt.timedelta, dt.date, dt.time, Decimal, UUID, Fraction, complex)
+_CONTAINERS = (list, tuple, set, frozenset, deque, dict)
+
+
+def attributes_as_json(error: BaseException) -> str:
+    """Return a JSON object with the public attributes that aren't `PLAIN`, as far as they fit. Empty for none."""
+    found, left = {}, MAX_BYTES
+    for name, value in [*vars(error).items()]:
+        try:
+            if name.isidentifier() and name[0] != "_" and type(value) not in PLAIN and _is_small(value):
+                size = len(name) + len(text := dumps(value)) + 4
+                if size <= left:
+                    found[name], left = msgspec.Raw(text), left - size
+        except STOPPING:
+            raise
+        except Exception:
+            pass  # It would stop the server, and the user's classes may do anything.
+    return msgspec.json.encode(found).decode() if found else ""
+
+
+def _is_small(whole: object) -> bool:
+    """Return whether a value may fit, and has only types of the mapping. It takes at most `MAX_BYTES` steps."""
+    left, level = MAX_BYTES // 2, [whole]
+    for _ in range(MAX_DEPTH):
+        inner: list[Any] = []
+        for value in level:
+            if isinstance(value, str | bytes | bytearray):
+                left -= len(value) // 2
+            elif isinstance(value, int):
+                left -= value.bit_length() // 8
+            elif isinstance(value, _CONTAINERS):
+                if len(value) > left:
+                    return False
+                inner += [*value, *value.values()] if isinstance(value, Mapping) else value
+            elif family_of(type(value)) == RECORD:
+                inner += open_up(value)[1]
+            elif not isinstance(value, _SCALARS):
+                return False
+            if len(inner) > left:
+                return False
+        if not inner:
+            return True
+        left, level = left - len(inner), inner
+    return False
