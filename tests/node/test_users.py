@@ -291,6 +291,66 @@ def test_a_program_that_repeats_a_wrong_password_keeps_others_waiting_only_once(
     assert cluster.clock.seconds() - began < WRONG_S + 0.1
 
 
+def seconds_of(cluster, login, expected):
+    began = cluster.clock.seconds()
+    assert outcome(cluster, login) == expected
+    return round(cluster.clock.seconds() - began, 1)
+
+
+@pytest.mark.parametrize("name", ["alice", "bob", "removed"])
+def test_a_repeated_wrong_password_delays_nobody_else_but_a_new_one_does(name):
+    cluster, _, logins = started()
+    for user in (ALICE, BOB):
+        outcome(cluster, logins.change(UserChange.adding(user)))
+    assert outcome(cluster, logins.login("proxy", "alice", SECRET)) == ALICE
+    other = ALICE if name == "alice" else BOB
+    assert outcome(cluster, logins.login("proxy", name, b"old")) is None
+    repeated = logins.login("proxy", name, b"old")
+    assert seconds_of(cluster, logins.login("proxy", other.name, SECRET), other) == 0
+    assert seconds_of(cluster, repeated, None) == WRONG_S
+    logins.login("proxy", "alice", b"new")
+    assert seconds_of(cluster, logins.login("proxy", "alice", SECRET), ALICE) == WRONG_S
+    assert logins._lanes == logins._checks == {}
+
+
+def test_a_guesser_cannot_quickly_find_out_which_wrong_password_others_use():
+    cluster, _, logins = started()
+    outcome(cluster, logins.change(UserChange.adding(ALICE)))
+    outcome(cluster, logins.login("proxy", "alice", b"old"))
+    for number in range(3):
+        logins.login("proxy", "alice", b"guess%d" % number)
+    assert seconds_of(cluster, logins.login("proxy", "alice", b"old"), None) == 4 * WRONG_S
+
+
+def test_a_wrong_password_that_becomes_right_works_at_once_on_a_server_that_lags():
+    cluster, leader, logins = started()
+    outcome(cluster, logins.change(UserChange.adding(ALICE)))
+    follower = next(each.node for each in cluster.servers.values() if each.node is not leader)
+    there = with_logins(follower, cluster)
+    assert outcome(cluster, there.login("proxy", "alice", b"next")) is None
+    change = UserChange(ChangeKind.CHANGE, "alice", password=str(PasswordHash.of(b"next", cost=2)))
+    found = []
+
+    def log_in(_):
+        assert follower.sessions.users.get("alice") == ALICE
+        return there.login("proxy", "alice", b"next")
+
+    logins.change(change).addCallback(log_in).addBoth(found.append)
+    assert cluster.run_until(lambda: found, WRONG_S / 2)
+    assert found[0].password == change.password
+
+
+def test_a_server_keeps_only_hashes_of_the_latest_wrong_passwords(monkeypatch):
+    monkeypatch.setattr("txraft.frontend.logins.MAX_WRONG", 2)
+    cluster, _, logins = started()
+    outcome(cluster, logins.change(UserChange.adding(ALICE)))
+    for password in (b"old password", b"guess 1", b"old password", b"guess 2"):
+        outcome(cluster, logins.login("proxy", "alice", password))
+    assert len(logins._wrong) == 2 and "old password" not in repr(vars(logins))
+    logins.login("proxy", "alice", b"old password")
+    assert seconds_of(cluster, logins.login("proxy", "alice", SECRET), ALICE) == 0
+
+
 def test_a_guess_whose_client_has_left_is_not_checked():
     cluster, _, logins = started()
     outcome(cluster, logins.change(UserChange.adding(ALICE)))

@@ -8,8 +8,9 @@ A wrong password is answered after `WRONG_S`. Until then, other logins for the s
 more connections don't make guessing faster, and clients at other addresses don't notice. The same holds for all users
 whose password this server doesn't recognize yet: of one address, it hashes only one wrong password in that time.
 
-A program with a wrong password in its settings often connects again and again. All its logins are answered at the
-same time, so they don't keep others at this address waiting.
+A program with an old password tries it again and again, and others may share its address behind a proxy. Only its first
+attempt keeps them waiting, since a repetition tells a guesser nothing new. A repetition waits for its turn like any
+login, so nobody can quickly find out which passwords were tried. Then it lets the others pass, and waits for `WRONG_S`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,9 @@ RETRY_S = 0.25
 
 MAX_USERS = 1000
 
+MAX_WRONG = 4096
+"""How many wrong logins a server recognizes. It forgets the one that came least recently."""
+
 _log = Logger()
 
 
@@ -50,6 +54,10 @@ class _Check:
 
     callers: list[Deferred[User | None]]
     task: Deferred[None] | None = None
+
+
+class _Repeated(Exception):
+    """A login is already known to be wrong."""
 
 
 class Logins:
@@ -86,6 +94,8 @@ class Logins:
         self._key = secrets.token_bytes(32)
         self._remembered: dict[str, tuple[str, bytes]] = {}
         """By user name, the hash of the password, and a quick hash of the right password."""
+        self._wrong: dict[bytes, None] = {}
+        """The `_mark` of each recent wrong login, the oldest first."""
         self._at_work = DeferredLock()
         self._lanes: dict[tuple[str, str], DeferredLock] = {}
         """By address and user name. There is one while a login waits or was wrong. See `login`."""
@@ -166,8 +176,7 @@ class Logins:
             self._checks[same].callers.append(caller)
             return caller
         check = self._checks[same] = _Check([caller])
-        lane = self._lanes.setdefault(key, DeferredLock())
-        task = Deferred.fromCoroutine(self._login(lane, key, name, password))
+        task = Deferred.fromCoroutine(self._login(key, name, password))
         check.task = task.addBoth(self._checked, same)
         return caller
 
@@ -182,7 +191,21 @@ class Logins:
         if not check.callers and check.task is not None:
             check.task.cancel()
 
-    async def _login(self, lane: DeferredLock, key: tuple[str, str], name: str, password: bytes) -> User | None:
+    async def _login(self, key: tuple[str, str], name: str, password: bytes) -> User | None:
+        while True:
+            known = self._users.get(name)
+            try:
+                return await self._in_lane(key, name, password)
+            except _Repeated:
+                deadline = self._clock.seconds() + WRONG_S
+            # The password may have become right, and this server has yet to learn of that.
+            await self._node.catch_up().addErrback(lambda _: None)
+            if self._users.get(name) == known:
+                await self._refuse(key[0], name, deadline)
+                return None
+
+    async def _in_lane(self, key: tuple[str, str], name: str, password: bytes) -> User | None:
+        lane = self._lanes.setdefault(key, DeferredLock())
         await lane.acquire()
         outcome: Deferred[User | None] = Deferred()
 
@@ -198,19 +221,41 @@ class Logins:
         return await outcome
 
     async def _decide(self, address: str, name: str, password: bytes) -> User | None:
-        """Return the user, or None after `WRONG_S`."""
+        """Return the user, or None after `WRONG_S`. :raises _Repeated: at once."""
         deadline = self._clock.seconds() + WRONG_S
-        known, user = self._users.get(name), await self._find(name, password)
+        known = self._users.get(name)
+        mark = self._mark(address, name, password, known)
+        if mark in self._wrong:
+            self._note_wrong(mark)
+            # In the next turn, so that many waiting repetitions don't call each other recursively.
+            await deferLater(self._clock, 0)
+            raise _Repeated
+        user = await self._find(name, password)
         if user is None:
             # This server may have yet to learn of a new user or password.
             await self._node.catch_up().addErrback(lambda _: None)
             user = await self._find(name, password) if self._users.get(name) != known else None
         if user is None:
-            await deferLater(self._clock, max(0.0, deadline - self._clock.seconds()))
-            # Somebody may have typed a password as the name, so the log has only names of users.
-            what = f"wrong password for the user {name}" if self._users.get(name) else "login of an unknown user"
-            _log.warn("{what} from {address}", what=what, address=address)
+            if self._users.get(name) is known:
+                self._note_wrong(mark)
+            await self._refuse(address, name, deadline)
         return user
+
+    async def _refuse(self, address: str, name: str, deadline: float) -> None:
+        await deferLater(self._clock, max(0.0, deadline - self._clock.seconds()))
+        # Somebody may have typed a password as the name, so the log has only names of users.
+        what = f"wrong password for the user {name}" if self._users.get(name) else "login of an unknown user"
+        _log.warn("{what} from {address}", what=what, address=address)
+
+    def _mark(self, address: str, name: str, password: bytes, user: User | None) -> bytes:
+        """Return a keyed hash of a login. It changes when the user gets another password."""
+        return self._digest(repr((address, name, user and user.password)).encode() + self._digest(password))
+
+    def _note_wrong(self, mark: bytes) -> None:
+        self._wrong.pop(mark, None)
+        self._wrong[mark] = None
+        if len(self._wrong) > MAX_WRONG:
+            del self._wrong[next(iter(self._wrong))]
 
     async def _find(self, name: str, password: bytes) -> User | None:
         """Return the user if the password is right."""
