@@ -66,6 +66,55 @@ def test_a_later_server_gets_the_settings_of_the_others_unless_options_differ():
     assert {path.parent.name for path in pathlib.Path("certs").rglob("client.key")} == {"olga", "client"}
 
 
+def edit(directory, *lines, without=()):
+    """Replace or add keys in a server's file."""
+    path, keys = pathlib.Path(directory, "raft.conf"), {*without, *(line.partition("=")[0] for line in lines)}
+    kept = [line for line in path.read_text().splitlines() if line.partition("=")[0] not in keys]
+    path.write_text("\n".join([*kept, *lines, ""]))
+
+
+def settings(directory):
+    lines = pathlib.Path(directory, "raft.conf").read_text().splitlines()
+    pairs = [line.split("=", 1) for line in lines if line and not line.startswith("#")]
+    assert len(dict(pairs)) == len(pairs)
+    return dict(pairs)
+
+
+def test_a_later_server_gets_what_was_added_to_all_others_or_changed_there(capsys):
+    main(["init", "10.0.0.1", "10.0.0.2", "--machine=coordinator"])
+    same = {"api_port": "8080", "client_port": "4000", "http_bind_ip": "127.0.0.1", "api_parts": "jobs, locks"}
+    for number in (1, 2):
+        own = f"metrics_bind_ip=10.0.0.{number}", f"leader_priority={number}", f"server_id=s{number}"
+        edit(f"10.0.0.{number}", *map("=".join, same.items()), *own, "admin_token_file=token")
+    edit("10.0.0.1", "log_format=json")
+    edit("10.0.0.2", 'api_port="8080"  # for the shop')
+    pathlib.Path("10.0.0.1/token").touch()
+    assert main(["init", "10.0.0.4"]) == 0
+    found, output = settings("10.0.0.4"), capsys.readouterr().out
+    assert (same | {"metrics_bind_ip": "10.0.0.4", "admin_token_file": "token"}).items() <= found.items()
+    assert not {"leader_priority", "log_format", "server_id", "servers"} & {*found}
+    assert "differ in leader_priority, log_format." in output and "one like 10.0.0.1/token" in output
+
+
+def test_a_later_server_on_the_same_host_gets_ports_and_files_of_its_own(capsys):
+    main(["init", "localhost:7001", "--machine=coordinator", "--metrics-port=8081"])
+    edit("localhost_7001", "api_port=8080", "snapshot_dir=/big/snapshots", "accept_changed_code=9fa1b47655bc")
+    assert main(["init", "localhost:7002", "localhost:7003"]) == main(["init", "localhost:7004"]) == 0
+    files = [settings(f"localhost_{port}") for port in range(7001, 7005)]
+    ports = [value for file in files for key, value in file.items() if key.endswith("_port")]
+    assert len({*ports}) == len(ports) == 4 * 5
+    assert len({checked(f"localhost_{port}/raft.conf").snapshot_dir for port in range(7002, 7005)}) == 3
+    assert "accept_changed_code" not in files[1] and "differ" not in capsys.readouterr().out
+
+
+def test_a_later_server_founds_no_second_cluster_if_the_others_files_were_rewritten():
+    main(["init", "10.0.0.1"])
+    pathlib.Path("10.0.0.1/raft.conf").write_text("servers=10.0.0.1\ninterface=10.0.0.1\naccept_no_tls=yes\n")
+    assert main(["init", "10.0.0.4"]) == 0
+    config = checked("10.0.0.4/raft.conf")
+    assert (config.founders, config.tls_dir, config.http_bind_ip) == ((), None, "127.0.0.1")
+
+
 @pytest.mark.parametrize(
     ("options", "operator", "client"),
     [

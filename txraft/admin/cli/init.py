@@ -9,19 +9,20 @@ import shlex
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
+from txraft.admin.cli.init_settings import Others, bind_ip_of
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.config.keys import KEYS
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
 from txraft.config_values import unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
-from txraft.net.addresses import format_address, is_ip_address, is_wildcard, parse_address
+from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.util.text import decode
 
 Address = tuple[str, int]
 
 _HEADER = "# Written by raftctl init. `python -m txraft.config.reference` explains every key.\n"
-_COMMON_KEYS = ("state_machine", "data_dir", "cluster_name", "metrics_port")
+_COMMON_KEYS = ("state_machine", "data_dir", "cluster_name")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -94,7 +95,7 @@ def _write_one(options: argparse.Namespace) -> list[str]:
     certs.write_file(
         str(path),
         f"{_HEADER}\n# A cluster of one server, which only this host can reach.\nservers=127.0.0.1\n"
-        f"{_common_lines(options)}",
+        f"{_common_lines(options, options.metrics_port)}",
         0o666,
     )
     return [f"Wrote {path}. Start the server with: twistd -n raftcore --config {shlex.quote(str(path))}"]
@@ -109,7 +110,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
             f"all these servers already have a directory in {home.absolute()}; nothing was changed. Edit their "
             f"{DEFAULT_FILE}, or begin anew in an empty directory"
         )
-    known = [path for path in home.glob(f"*/{DEFAULT_FILE}") if path.read_bytes().startswith(_HEADER.encode())]
+    known = _files_in(home)
+    notes = [*Others(known).notes()]
     _complete(options, min(known, default=None))
     operator, client = _certificates_of(options)
     operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
@@ -119,15 +121,13 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     for server, certificate in zip(new, made, strict=False):
         _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
-        host = server[0]
-        # Several servers on one host need ports and data directories of their own.
-        place = len(list(home.glob(f"{host}/{DEFAULT_FILE}")) + list(home.glob(f"{host}_*/{DEFAULT_FILE}")))
-        text = _server_text(options, server, place, () if known else servers)
+        text = _server_text(options, server, () if known else servers, home)
         certs.write_file(str(directories[server] / DEFAULT_FILE), text, 0o666)
     first = parse_address(servers[0][0], int(KEYS["http_server_port"].default or 0))
     ids = " ".join(new_ids)
     return [
         *(f"Wrote {directories[server]}/, with {DEFAULT_FILE} and tls/." for server in new),
+        *notes,
         "Copy each directory to its host, and run `twistd -n raftcore` in it.",
         f"There already is a cluster here, so they wait for `raftctl add {ids}`. To correct the first members of "
         "a cluster that has never started, begin anew in an empty directory."
@@ -136,6 +136,18 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         *([f"Copy {client}/ to the programs that use the cluster. It is their tls_dir."] if clients else []),
         f"Keep {home / 'certs' / 'ca.key'} secret, and away from the servers: with it, anybody can join the cluster.",
     ]
+
+
+def _files_in(home: pathlib.Path) -> list[pathlib.Path]:
+    """Return the file of each server that this command has written here. The user may have replaced its content."""
+    authority = home / "certs" / "ca.pem"
+
+    def is_ours(path: pathlib.Path) -> bool:
+        copy = path.parent / "tls" / authority.name
+        is_copy = copy.is_file() and authority.is_file() and copy.read_bytes() == authority.read_bytes()
+        return is_copy or _HEADER.encode() in path.read_bytes()
+
+    return [*filter(is_ours, home.glob(f"*/{DEFAULT_FILE}"))]
 
 
 def _certificates_of(options: argparse.Namespace) -> tuple[pathlib.Path, pathlib.Path]:
@@ -159,45 +171,57 @@ def _name_of(server: Address) -> str:
     return host if str(port) == KEYS["rpc_port"].default else f"{host}_{port}"
 
 
-def _server_text(options: argparse.Namespace, server: Address, place: int, members: Sequence[Address]) -> str:
+def _server_text(options: argparse.Namespace, server: Address, members: Sequence[Address], home: pathlib.Path) -> str:
     """
     Return the raft.conf of a server.
 
-    :param place: how many other servers its host has.
     :param members: the first members of a new cluster. Empty for a server that will be added.
     """
     host, port = server
-    admin_port, kv_port, client_port = (
-        int((KEYS | OPTIONS)[key].default or 0) for key in ("http_server_port", "kv_port", "client_port")
-    )
+    bind_ip, others = bind_ip_of(host), Others(_files_in(home))
+    is_typed = ":" in options.state_machine or options.state_machine == "coordinator"
+    needed = ["http_server_port", *(["kv_port"] if options.state_machine == "kv" else ["client_port"] * is_typed)]
+    ports = {key: str((KEYS | OPTIONS)[key].default) for key in needed}
+    if options.metrics_port:
+        others.shared["metrics_port"] = options.metrics_port
+    settings = others.settings_for(host, port, ports)
+
+    def line(key: str, default: str = "") -> list[str]:
+        """Return the line of a key. If the user has removed a key from all other files, it stays away."""
+        return [] if key not in settings and others.all_lack(key) else [f"{key}={settings.pop(key, default)}"]
+
     lines = [_HEADER]
     if members:
         lines += ["# The first members. The line is the same on all hosts, and may stay as it is for ever."]
         lines += [f"servers={','.join(format_address(*member) for member in members)}", ""]
     lines += ["# This server, as the others reach it.", f"interface={host}", f"rpc_port={port}"]
-    bind_ip = host if is_ip_address(host) else "0.0.0.0"
     if bind_ip != host:
         lines += ["# Listen on all addresses, because a host's own name often means 127.0.1.1."]
-        lines += [f"rpc_bind_ip={bind_ip}"]
-    lines += ["", "# Where operators connect.", f"http_bind_ip={bind_ip}", f"http_server_port={admin_port - place}", ""]
+        lines += [f"rpc_bind_ip={settings.pop('rpc_bind_ip', bind_ip)}"]
+    lines += ["", "# Where operators connect.", *line("http_bind_ip", bind_ip), *line("http_server_port"), ""]
     if options.state_machine == "kv":
-        lines += ["# Where Redis clients connect.", f"kv_interface={bind_ip}", f"kv_port={kv_port + place}"]
-        lines += [f"kv_address={format_address(host, kv_port + place)}", ""] if bind_ip != host else [""]
-    elif ":" in options.state_machine or options.state_machine == "coordinator":
-        lines += ["# Where clients connect.", f"client_port={client_port - place}", ""]
-    lines += [
-        "# This server's certificate. Clients and operators need one, too: see `raftctl certs`.",
-        "tls_dir=tls",
-        "",
-    ]
-    return "\n".join(lines) + _common_lines(options, place)
+        kv_port = settings["kv_port"]
+        lines += ["# Where Redis clients connect.", *line("kv_interface", bind_ip), *line("kv_port")]
+        lines += [f"kv_address={host}:{kv_port}", ""] if bind_ip != host and kv_port.isdecimal() else [""]
+    elif is_typed:
+        lines += ["# Where clients connect.", *line("client_port"), ""]
+    if tls_dir := line("tls_dir", "tls"):
+        lines += [
+            "# This server's certificate. Clients and operators need one, too: see `raftctl certs`.",
+            *tls_dir,
+            "",
+        ]
+    # Several servers on one host need data directories of their own.
+    place = len([*home.glob(f"{host}/{DEFAULT_FILE}"), *home.glob(f"{host}_*/{DEFAULT_FILE}")])
+    text = "\n".join(lines) + _common_lines(options, settings.pop("metrics_port", ""), place)
+    rest = "".join(f"{key}={value}\n" for key, value in settings.items())
+    return text + (f"\n# As on the other servers.\n{rest}" if rest else "")
 
 
-def _common_lines(options: argparse.Namespace, place: int = 0) -> str:
+def _common_lines(options: argparse.Namespace, metrics_port: str | None, place: int = 0) -> str:
     is_shared = place and options.data_dir.startswith(("/", "~", "$"))
     data_dir = f"{options.data_dir}-{place + 1}" if is_shared else options.data_dir
-    port = options.metrics_port or ""
-    metrics = f"\n# Where Prometheus connects.\nmetrics_port={int(port) + place}\n" if port.isdecimal() else ""
+    metrics = f"\n# Where Prometheus connects.\nmetrics_port={metrics_port}\n" if metrics_port else ""
     return (
         f"{metrics}"
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"

@@ -1,0 +1,129 @@
+"""What a further server takes over from the files that `raftctl init` has written, and that a user may have edited."""
+
+from __future__ import annotations
+
+import pathlib
+from collections.abc import Iterator, Sequence
+
+from txraft.config.keys import KEYS
+from txraft.config.sources import from_file, plain_name
+from txraft.config_values import PATH, TEXT, unwrap
+from txraft.kv.options import OPTIONS
+from txraft.net.addresses import is_ip_address
+from txraft.util.text import decode
+
+_KNOWN = KEYS | OPTIONS
+
+_OWN = ("servers", "interface", "rpc_port", "server_id", "kv_address")
+"""These say who one server is."""
+_OF_OPTIONS = ("state_machine", "data_dir", "cluster_name")
+"""`raftctl init` has an option for each, and finds its default itself."""
+_ONE_TIME = ("accept_changed_code",)
+_COUNTED_DOWN = ("http_server_port", "client_port")
+"""Further servers on a host get lower ports for these keys, and higher ones for all others."""
+_LISTENING = ("rpc_bind_ip", "http_bind_ip", "metrics_bind_ip", "manhole_ssh_bind_ip", "kv_interface")
+_IN_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir")
+
+_OWN_ADDRESS = "\0"
+"""Stands for the address on which each server listens by default, which is no difference between them."""
+
+
+def bind_ip_of(host: str) -> str:
+    """Return the address on which the server with this `interface` listens."""
+    return host if is_ip_address(host) else "0.0.0.0"
+
+
+class Others:
+    """
+    The settings of the existing servers. Values are texts, as they stand in the files.
+
+    :ivar shared: what all servers have. For a port, that of the first server on each host.
+    :ivar differing: the keys that only some servers have, or that have different values.
+    """
+
+    def __init__(self, paths: Sequence[pathlib.Path]) -> None:
+        self._paths = sorted(paths)
+        self._files = [_read(path) for path in self._paths]
+        self.shared: dict[str, str] = {}
+        self.differing: list[str] = []
+        for key in dict.fromkeys(key for file in self._files for key in file):
+            values = self._values(key)
+            if key in (*_OWN, *_OF_OPTIONS, *_ONE_TIME) or (key == "rpc_bind_ip" and values <= {_OWN_ADDRESS, None}):
+                continue
+            if len(values) > 1:
+                self.differing.append(key)
+            else:
+                value = values.pop()
+                self.shared[key] = next((file[key] for file in self._files if _plain(file[key]) == value), value or "")
+
+    def _values(self, key: str) -> set[str | None]:
+        """Return the values of a key, without what must differ between servers. None stands for a file without it."""
+        by_host: dict[str, list[str | None]] = {}
+        for file in self._files:
+            host, value = _plain(file.get("interface", "")), _plain(file[key]) if key in file else None
+            is_own = key in _LISTENING and value in (host, bind_ip_of(host))
+            by_host.setdefault(host, []).append(_OWN_ADDRESS if is_own else value)
+        found: set[str | None] = set()
+        for values in by_host.values():
+            if all(_is_port(key, value) for value in values):
+                found.add(str((max if key in _COUNTED_DOWN else min)(int(value or 0) for value in values)))
+            elif key in _IN_DATA_DIR and None not in values:
+                found.add(min(map(str, values)))
+            else:
+                found.update(values)
+        return found
+
+    def all_lack(self, key: str) -> bool:
+        """Return whether there are other servers, and none has this key."""
+        return bool(self._files) and not any(key in file for file in self._files)
+
+    def settings_for(self, host: str, rpc_port: int, ports: dict[str, str]) -> dict[str, str]:
+        """
+        Return the shared settings for a new server. It shares no port and no file with another one on its host.
+
+        :param ports: the ports that the server needs even if the others don't name them.
+        """
+        neighbours = [file for file in self._files if _plain(file.get("interface", "")) == host]
+        taken = {rpc_port} | {
+            int(_plain(text)) for file in neighbours for key, text in file.items() if _is_port(key, _plain(text))
+        }
+        settings = {}
+        for key, text in (ports | self.shared).items():
+            if text == _OWN_ADDRESS:
+                text = bind_ip_of(host)
+            elif _is_port(key, _plain(text)):
+                port = int(_plain(text))
+                while port in taken:
+                    port += -1 if key in _COUNTED_DOWN else 1
+                taken.add(port)
+                text = str(port)
+            elif neighbours and key in _IN_DATA_DIR and _plain(text).startswith(("/", "~", "$")):
+                text = f'"{_plain(text)}-{len(neighbours) + 1}"'
+            settings[key] = text
+        return settings
+
+    def notes(self) -> Iterator[str]:
+        """Yield a line for each thing that the user must still do for the new servers."""
+        if self.differing:
+            yield f"The other servers differ in {', '.join(self.differing)}. Check these keys in each new file."
+        for key, text in self.shared.items():
+            is_path = key in _KNOWN and _KNOWN[key].kind is PATH and not _plain(text).startswith("/")
+            if is_path and (file := self._paths[0].parent / _plain(text)).is_file():
+                yield f"{key} names a file. Give each new server one like {file}."
+
+
+def _read(path: pathlib.Path) -> dict[str, str]:
+    settings = from_file(decode(path.read_bytes(), "replace"), str(path), [])
+    return {plain_name(setting.name): setting.value or "" for setting in settings}
+
+
+def _plain(text: str) -> str:
+    """Return a value without its quotes. A server refuses a wrong one at its start, and names the line."""
+    try:
+        return unwrap(text, TEXT)
+    except ValueError:
+        return text
+
+
+def _is_port(key: str, value: str | None) -> bool:
+    return key.endswith("_port") and value is not None and value.isascii() and value.isdecimal() and len(value) < 6
