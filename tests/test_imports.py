@@ -39,10 +39,10 @@ RULES = {
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors fingerprint interfaces machine_extras seams sessions unfinished util",
     "node.snapshots.forking": "errors",
-    "monitoring": "__version__ core interfaces seams node util",
+    "monitoring": "__version__ core interfaces machine_extras seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
-    "sessions",
+    "sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors fingerprint interfaces machine_extras unfinished util.duplicates",

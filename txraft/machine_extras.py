@@ -54,6 +54,10 @@ class MachineExtras:
         """Return the entry that raises the counters of a restored or recovered cluster. None: there is no need."""
         return None
 
+    def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
+        """Return a sentence for each timer's method that fails, by its name. It runs none of the user's code."""
+        return {}
+
     def versions(self) -> dict[str, int]:
         """Return the active versions, like `class_versions`. Empty if there are none yet."""
         return {}

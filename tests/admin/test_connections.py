@@ -8,12 +8,14 @@ import pytest
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionAborted
 from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
 from tests.support.http import Admin
 from txraft.admin.connections import Connections
 from txraft.testing.world.cluster import Cluster
+from txraft.util import refusals
 
 
 class Port:
@@ -84,3 +86,18 @@ def test_an_operator_gets_an_answer_while_strangers_hold_all_connections() -> No
     strangers = [port.connect("10.0.0.9") for _ in range(10)]
     assert operator not in port.aborted and None not in strangers
     assert cluster.run_until(lambda: b"200 OK" in operator.transport.value())
+
+
+def test_a_port_that_has_refused_somebody_says_so_until_it_has_had_space_for_a_while(port, in_use, monkeypatch):
+    def after(seconds):
+        clock.advance(seconds)
+        return port.connections.refusing_at()
+
+    clock = Clock()
+    monkeypatch.setattr(refusals, "monotonic", clock.seconds)
+    in_use += [port.connect("10.0.0.1") for _ in range(3)]
+    assert after(1) == 0, "it is full, but nobody has been refused"
+    port.connect("10.0.0.2")
+    assert [after(refusals.REMEMBERED_S - 1) for _ in range(3)] == [3] * 3
+    in_use.pop()
+    assert [after(refusals.REMEMBERED_S - 1), after(2)] == [3, 0]

@@ -67,6 +67,7 @@ class Node:
 
     def __init__(self) -> None:
         self.meters = Meters()
+        self.checks: list[Any] = []
         self.settings = SimpleNamespace(
             max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"
         )

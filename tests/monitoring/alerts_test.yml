@@ -183,3 +183,18 @@ tests:
           - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
             exp_annotations: {summary: "No worker takes the jobs of the queue 'mails' of jobs in txraft"}
       - {eval_time: 9m, alertname: TxraftQueueUnattended}
+
+  - name: a timer that fails fires once, by its name, also if the leader changes
+    interval: 1m
+    input_series:
+      - {series: 'txraft_timer_failed{job="txraft", instance="a", method="Cinema.wake_at"}', values: 1x2 stale}
+      - {series: 'txraft_timer_failed{job="txraft", instance="b", method="Cinema.wake_at"}', values: _x3 1x2 stale}
+      - {series: 'txraft_problem{job="txraft", instance="a", code="timer_failed", server="s1"}', values: 1x5 stale}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: TxraftTimerFailed
+        exp_alerts:
+          - exp_labels: {job: txraft, method: Cinema.wake_at, severity: warning}
+            exp_annotations: {summary: "The timer Cinema.wake_at of txraft fails"}
+      - {eval_time: 4m, alertname: TxraftDegraded}
+      - {eval_time: 7m, alertname: TxraftTimerFailed}

@@ -9,6 +9,7 @@ import socket
 
 import pytest
 
+from tests.support.observed import get, make_servers, start_healthy
 from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 
 pytestmark = pytest.mark.process
@@ -37,6 +38,10 @@ def test_clients_leave_descriptors_to_the_log_and_to_operators(tmp_path: pathlib
                 assert clients[0].recv(100) == b"OK null\r\n"
             done = run([*RAFTCTL, "snapshot", "--server", f"127.0.0.1:{http_port}"], tmp_path)
             assert (done.returncode, done.stderr) == (0, "")
+            health = run([*RAFTCTL, "health", "--server", f"127.0.0.1:{http_port}"], tmp_path)
+            assert health.returncode == 1
+            assert f"its limit of {LIMIT} open files" in health.stdout and "ulimit -n" in health.stdout
+            assert get(http_port, "/readyz")[0] == 200
         wait_until(lambda: ask(kv_port, "get a") == "OK before", "it takes clients again")
         assert output.read_text().count("refusing new clients") == 1
         assert "EMFILE" not in output.read_text()
@@ -58,3 +63,14 @@ def test_a_server_raises_the_soft_limit_and_writes_while_many_clients_are_connec
             for number in range(4):
                 assert ask(kv_port, f"set {number} {'x' * 4000}") == "OK null"
         terminate(process)
+
+
+def test_health_names_the_limit_of_a_port_that_refuses_clients(tmp_path: pathlib.Path, stack) -> None:
+    [server] = start_healthy(make_servers(tmp_path, "kv_max_connections=2", count=1), stack)
+    for _ in range(3):
+        stack.enter_context(socket.create_connection(("127.0.0.1", server.client_port)))
+    server.wait_for("degraded")
+    [problem] = server.health()["verdict"]["problems"]
+    assert problem["code"] == "connection_limit"
+    assert f"port {server.client_port}" in problem["sentence"] and "raise kv_max_connections" in problem["sentence"]
+    assert get(server.http_port, "/readyz")[0] == 200

@@ -13,6 +13,7 @@ from twisted.internet.protocol import Factory
 from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 
 from txraft.net.tcp import describe_address
+from txraft.util.refusals import Refusals
 
 CLOSE_S = 1.0
 """When the server stops, a connection has this much time to send its remaining data."""
@@ -41,9 +42,16 @@ class Connections(WrappingFactory):
         self._replaced: set[ProtocolWrapper] = set()
         """Connections that are closing, because new ones have taken their places."""
         self._all_closed: Deferred[None] | None = None
+        self._refusals = Refusals()
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         return super().buildProtocol(addr) if self._all_closed is None and self._make_room() else None
+
+    def refusing_at(self) -> int:
+        """Return the limit if connections are being refused at it, or else 0."""
+        # The second test takes time, so it comes only after a refusal.
+        is_full = self._refusals.go_on(False) and sum(map(self._is_in_use, self.protocols)) >= self._max_connections
+        return self._max_connections if self._refusals.go_on(is_full) else 0
 
     def _make_room(self) -> bool:
         """
@@ -55,6 +63,7 @@ class Connections(WrappingFactory):
             return True
         idle = [each for each in self.protocols if each not in self._replaced and not self._is_in_use(each)]
         if not idle:
+            self._refusals.note()
             return False
         hosts = [getattr(each.getPeer(), "host", None) for each in idle]
         [(greediest, _)] = Counter(hosts).most_common(1)
@@ -109,6 +118,10 @@ class PortService(Service):
         super().startService()
         self._connections = self._make_connections()
         self._endpoint.listen(self._connections).addCallback(self._listens)
+
+    def refusing_at(self) -> int:
+        """See `Connections.refusing_at`."""
+        return 0 if self._port is None else self._connections.refusing_at()
 
     def _listens(self, port: IListeningPort) -> None:
         self._port = port

@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from txraft.net.tcp import describe_address, has_vanished, tune, write_now
 from txraft.sessions.users import ANYBODY, User
+from txraft.util.refusals import Refusals
 
 if TYPE_CHECKING:
     from txraft.frontend.host import Host
@@ -114,6 +115,8 @@ class Connection(Protocol, TimeoutMixin):
         self._is_accepted = factory.accepted < self.limits.connections and not factory.is_finishing
         factory.accepted += self._is_accepted
         if not self._is_accepted:
+            if not factory.is_finishing:
+                factory.txraft_refusals.note()
             self.refuse()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -330,6 +333,8 @@ class ConnectionFactory(Factory):
         self.connections: dict[Connection, None] = {}
         self.accepted = 0
         self.is_finishing = False
+        # For txraft's own use. The key is the one in raft.conf that sets `limits.connections`, if there is one.
+        self.txraft_refusals, self.txraft_limit_key = Refusals(), ""
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return the protocol for a new connection."""

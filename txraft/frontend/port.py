@@ -12,6 +12,7 @@ from txraft.frontend.connection import VANISHED_S, ConnectionFactory
 from txraft.net.listening import ReservedPort
 from txraft.net.open_files import Peers
 from txraft.net.tcp import listen_now
+from txraft.node.diagnosis.reason import Reason
 
 
 class Port(ReservedPort):
@@ -32,6 +33,19 @@ class Port(ReservedPort):
         self.listening: IListeningPort | None = None
         self._look_for_vanished = LoopingCall(factory.drop_vanished)
         self._look_for_vanished.clock = factory.host.reactor
+        factory.host.add_check(self._reasons)
+
+    def _reasons(self) -> list[Reason]:
+        """Tell of clients that are refused at the port's limit. See `RaftNode.checks`."""
+        factory, limit = self.factory, self.factory.limits.connections
+        if not factory.txraft_refusals.go_on(factory.accepted >= limit):
+            return []
+        more = f", or raise {factory.txraft_limit_key}" if factory.txraft_limit_key else ""
+        sentence = (
+            f"New clients of port {self.listens_on[1]} are refused, because it has reached its limit of {limit} "
+            f"connections. Look for a program that leaves them open. Or spread the clients over the servers{more}."
+        )
+        return [Reason("connection_limit", sentence)]
 
     def privilegedStartService(self) -> None:
         """Listen on the port."""

@@ -52,11 +52,18 @@ groups:
 
       - alert: TxraftDegraded
         # Every other reason of the verdict, such as a full disk, failing snapshots or a certificate that expires.
-        expr: max by (job, code, server) (txraft_problem{code!~"voters_down|learner_down|no_majority|no_leader|not_a_member|diverged"})
+        expr: max by (job, code, server) (txraft_problem{code!~"voters_down|learner_down|no_majority|no_leader|not_a_member|diverged|timer_failed"})
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.server }} of {{ $labels.job }} has a problem: {{ $labels.code }}"
+
+      - alert: TxraftTimerFailed
+        expr: max by (job, method) (txraft_timer_failed)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The timer {{ $labels.method }} of {{ $labels.job }} fails"
 
       - alert: TxraftManyElections
         expr: max by (job) (increase(txraft_leader_changes_total[30m])) > 10

@@ -20,6 +20,7 @@ from twisted.logger import Logger
 
 from txraft import __version__
 from txraft.monitoring.health import Health
+from txraft.monitoring.timers import failing_timers
 from txraft.monitoring.verdict import STATES
 from txraft.node import NodeStatus
 from txraft.node.diagnosis.meters import Meters
@@ -68,6 +69,8 @@ class Metrics:
         if self._certificate_end_s is not None:
             end_s = self._certificate_end_s()
             yield _gauge("certificate_expiry_timestamp_seconds", "When this server's certificate expires.", end_s)
+        text = "1 for each method of a timer that fails. Only on the leader."
+        yield _labelled(GaugeMetricFamily, "timer_failed", text, "method", dict.fromkeys(failing_timers(node), 1))
         yield from self._of_machine(node.machine, node.meters.of_plugin)
 
     def _of_verdict(self, status: NodeStatus) -> Iterator[Metric]:

@@ -65,20 +65,34 @@ class LimitedFactory(WrappingFactory):
         return str(getattr(self.wrappedFactory, "logPrefix", lambda: type(self.wrappedFactory).__name__)())
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        kept = self._peers * min(MAX_SHARE, limit // 8)
-        if limit == resource.RLIM_INFINITY or _lowest_free(limit) < limit - kept:
+        if has_descriptor_for(self._peers):
             return self.wrappedFactory.buildProtocol(addr)
         if not self._has_warned:
             self._has_warned = True
+            limit = open_files_limit()
             _log.warn(
                 "refusing new {peers} while only {kept} of {limit} file descriptors are free. Raise the limit of open "
                 "files (`ulimit -n`)",
                 peers=self._peers.name.lower(),
-                kept=kept,
+                kept=_kept(self._peers, limit),
                 limit=limit,
             )
         return None
+
+
+def open_files_limit() -> int:
+    """Return how many files this process may have open, or `resource.RLIM_INFINITY`."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def has_descriptor_for(peers: Peers) -> bool:
+    """Return whether the ports for these peers accept a new connection now."""
+    limit = open_files_limit()
+    return limit == resource.RLIM_INFINITY or _lowest_free(limit) < limit - _kept(peers, limit)
+
+
+def _kept(peers: Peers, limit: int) -> int:
+    return peers * min(MAX_SHARE, limit // 8)
 
 
 def _lowest_free(limit: int) -> int:

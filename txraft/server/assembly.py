@@ -32,6 +32,7 @@ from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.machine_extras import extras_of
 from txraft.monitoring.monitor import Monitor
+from txraft.monitoring.timers import timer_reasons
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import own_files
 from txraft.net.listening import ReservedPort, unchanged
@@ -44,6 +45,7 @@ from txraft.node.diagnosis.reason import Reason
 from txraft.node.identity import restored_alone
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import Forker
+from txraft.server.full_ports import FullPorts
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
@@ -106,8 +108,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     try:
         machine = plugin.build(config.machine_options)
         skipped = _check_new_version(plan, machine)
-        rpc_key = "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
-        plain.check(rpc_key, config.rpc_bind_ip, config.rpc_port)
+        plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
         rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
@@ -140,6 +141,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *skipped, *warnings()]), "data_dir"),
         (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
     )
+    node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
 
@@ -182,10 +184,15 @@ def with_collector(server: Server, config: Config, reactor: Any, by_default: boo
     return [part, *server.parts]
 
 
+def _rpc_key(config: Config) -> str:
+    """Return the key that has set the address of `rpc_port`."""
+    return "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
+
+
 def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]]:
     """Return the address of each port that is on, after the setting that names the address."""
     keyed = [
-        ("rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface", config.rpc_bind_ip, config.rpc_port),
+        (_rpc_key(config), config.rpc_bind_ip, config.rpc_port),
         ("http_bind_ip", config.http_bind_ip, config.http_server_port),
         ("metrics_bind_ip", config.metrics_bind_ip, config.metrics_port),
         ("manhole_bind_ip", config.manhole_bind_ip, config.manhole_port),
@@ -492,6 +499,7 @@ def make_node(
     )
     # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
+    node.checks.append(functools.partial(timer_reasons, node))
     restored_name = cluster_id_of(config.cluster_name, [config.server_id])
     node.checks.append(lambda: restored_alone(node.identity, node.raft, node.settings.bootstrap, restored_name))
     return node

@@ -88,8 +88,7 @@ class BugLog:
         steps = _steps(error)
         if not steps or (_is_on_purpose(steps[-1]) and not isinstance(error, AssertionError | InvalidStatement)):
             return
-        step = next((each for each in reversed(steps) if _is_users(each)), steps[-1])
-        code, line = step.tb_frame.f_code, step.tb_lineno
+        code, line = users_line(error)
         if (code, line) in self._logged:
             return
         self._logged.add((code, line))
@@ -103,6 +102,13 @@ class BugLog:
             index=index,
             remark="" if is_rolled_back else "What the command changed before that line stays changed. ",
         )
+
+
+def users_line(error: BaseException) -> tuple[CodeType, int]:
+    """Return the last line of the user's code in the traceback of a caught exception, or else its last line."""
+    steps = _steps(error)
+    step = next((each for each in reversed(steps) if _is_users(each)), steps[-1])
+    return step.tb_frame.f_code, step.tb_lineno
 
 
 def _steps(error: BaseException) -> list[TracebackType]:

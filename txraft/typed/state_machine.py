@@ -70,6 +70,7 @@ from txraft.typed.model.stores import (
 from txraft.typed.model.timers import NEVER, Dues, dues_of, earliest, waking_order
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
+from txraft.typed.timer_faults import NO_RESULT, TimerFaults
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, StateCodec, change_in, exact, is_deep
 from txraft.typed.versions.additions import Added, Additions
 from txraft.typed.versions.migration import lineage_of
@@ -165,7 +166,7 @@ class TypedStateMachine(MachineExtras):
         if self.txraft_files is not None:
             self.txraft_files.use(store_in(machine))
         self._modules = self._lineage.modules_of(kind)
-        self._failing: set[object] = set()
+        self._timers = TimerFaults()
         self._layout = layout_of(kind)
         self._own = self._lineage.schemas(kind)
         self.class_versions = {path: schema.version for path, schema in self._own.items()}
@@ -451,7 +452,21 @@ class TypedStateMachine(MachineExtras):
         return self._dues[1]
 
     def _dues_of(self, part: Machine) -> Dues:
-        return self._attempt(part.wake_at, dues_of, self._is_current) or NEVER
+        dues: Dues = self._attempt(part.wake_at, dues_of, self._is_current) or NEVER
+        if self._timers.wakes:
+            _, time_ms, elapsed_ms = position = self.machine._position
+            self._timers.note_due(part.wake, dues.have_come(elapsed_ms, time_ms), position)
+        return dues
+
+    def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
+        found = {}
+        for path, schema in self._schemas.items():
+            if schema.wakes and (fault := self._timers.of_timer(self.parts[path], elapsed_ms)):
+                found[full_name(path, fault[0])] = fault[1]
+        for name, (proposer, _) in self._proposers.items():
+            if failed := self._timers.faults.get(proposer):
+                found[name] = f"{failed.what}, so the leader doesn't run its command"
+        return {f"{self._name}.{name}": f"{self._name}.{name} {what}." for name, what in found.items()}
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`."""
@@ -465,6 +480,7 @@ class TypedStateMachine(MachineExtras):
                     # Not those of the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
                 self._attempt(part.wake, is_changing=True)
+                self._timers.wakes[part.wake] = self.machine._position
                 self.txraft_additions.reset()
 
     def _attempt(
@@ -474,23 +490,18 @@ class TypedStateMachine(MachineExtras):
         *more: Any,
         is_changing: bool = False,
     ) -> Any:
-        """
-        Call a method that no client waits for, and return its converted result.
-
-        If that raises an exception, return None. The log has the exception once until the method works again, since
-        `wake_at` is called after each entry.
-        """
+        """Call a method that no client waits for, and return its converted result, or None after an exception."""
+        result = NO_RESULT
         try:
-            result = convert(self.transactions.run(method) if is_changing and self.transactions else method(), *more)
+            result = self.transactions.run(method) if is_changing and self.transactions else method()
+            result = convert(result, *more)
         except STOPPING:
             raise
         except BaseException as error:
             self.bug = error, lines_of(error)
-            if method not in self._failing:
-                self._failing.add(method)
-                self._log.failure("{method} raised an exception", method=method.__qualname__)
+            self._timers.note_error(method, error, result, self.machine._position[2])
             return None
-        self._failing.discard(method)
+        self._timers.faults.pop(method, None)
         return result
 
     # -- commands of the leader

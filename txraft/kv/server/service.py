@@ -35,4 +35,6 @@ def listen(context: Context, limits: ConnectionLimits, interface: str, address: 
     context.max_connections = limits.connections
     context.notifier = Notifier(context.machine, context.turn, context.subscribers, lambda: host.is_quarantined)
     protocol = partial(KeyValueProtocol, context=context)
-    return host.listen(protocol, interface, context.port, address=address, limits=limits, has_users=True)
+    factory = host.listen(protocol, interface, context.port, address=address, limits=limits, has_users=True)
+    factory.txraft_limit_key = "kv_max_connections"
+    return factory

@@ -1,0 +1,45 @@
+"""Tells the verdict that a server refuses new connections. `Host` does so for the limit of each port for clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from txraft.admin.connections import PortService
+from txraft.net.open_files import Peers, has_descriptor_for, open_files_limit
+from txraft.node.diagnosis.reason import Reason
+from txraft.util.refusals import Refusals
+
+
+class FullPorts:
+    """
+    The limit of open files, and the limits of the ports for operators.
+
+    The server stays ready. It serves the clients that it has, and a load balancer would only fill the next server.
+
+    :param services: those of the server, each with its key in raft.conf.
+    """
+
+    def __init__(self, services: Iterable[tuple[object, str]]) -> None:
+        self._ports = {key: each for each, key in services if isinstance(each, PortService)}
+        self._no_descriptor = Refusals()
+
+    def reasons(self) -> Iterator[Reason]:
+        """See `RaftNode.checks`."""
+        # The ports aren't asked: if a program that embeds the server has used all descriptors, they see no connection.
+        if is_full := not has_descriptor_for(Peers.CLIENTS):
+            self._no_descriptor.note()
+        if self._no_descriptor.go_on(is_full):
+            sentence = (
+                f"New clients are refused, because the process has nearly reached its limit of {open_files_limit()} "
+                "open files. Each connection is one. Raise the limit (`ulimit -n`, or `LimitNOFILE=` in systemd), and "
+                "restart the server."
+            )
+            yield Reason("open_files", sentence)
+        for key, port in self._ports.items():
+            if limit := port.refusing_at():
+                more = ", or raise manhole_max_connections" if key.startswith("manhole") else ""
+                sentence = (
+                    f"New connections to {key} are refused, because it has reached its limit of {limit}. Close those "
+                    f"that you don't need{more}."
+                )
+                yield Reason("connection_limit", sentence)

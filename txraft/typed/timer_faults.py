@@ -1,0 +1,99 @@
+"""
+What one server notices about the methods that no client waits for: `wake_at`, `wake` and those with `@on_leader`.
+
+None of it is replicated state, and no result depends on it. The sentences go to everybody who may read the cluster's
+health. So they have an exception's class and line, and leave its text to the log: that may have users' data.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import os.path
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+from twisted.logger import Logger
+
+from txraft.typed.counts import users_line
+
+REMEMBERED_MS = 300_000
+"""How long an exception of `wake` counts if nothing is due after it. The next call may be days away."""
+
+STUCK_WAKES = 3
+"""A timer that is due after so many calls of `wake` in a row is stuck. Once is no proof: its owner may have set it."""
+
+NO_RESULT = object()
+
+
+@attrs.define
+class _Fault:
+    """:ivar elapsed_ms: when the method last failed."""
+
+    what: str
+    elapsed_ms: int
+
+
+class TimerFaults:
+    """
+    The faults of one replica. A method is a bound method of the machine or of a part.
+
+    :ivar faults: of the methods whose last call has failed.
+    :ivar wakes: the position of the last call of each `wake`, until `note_due` finds that it has done its work.
+    """
+
+    _log = Logger()
+
+    def __init__(self) -> None:
+        self.faults: dict[Callable[[], Any], _Fault] = {}
+        self.wakes: dict[Callable[[], Any], object] = {}
+        self._left_due: dict[Callable[[], Any], int] = {}
+
+    def note_error(self, method: Callable[[], Any], error: BaseException, result: object, elapsed_ms: int) -> None:
+        """
+        Note the exception that is being handled. Log it once until the method works again, since it is called often.
+
+        :param result: what the method has returned, if that is the mistake; else `NO_RESULT`.
+        """
+        if method not in self.faults:
+            self._log.failure("{method} raised an exception", method=method.__qualname__)
+        if result is not NO_RESULT:
+            what = f"returns {_kind_of(result)}"
+        else:
+            code, line = users_line(error)
+            what = f"raised {type(error).__name__} at {os.path.basename(code.co_filename)}:{line}"
+        self.faults[method] = _Fault(what, elapsed_ms)
+
+    def note_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
+        """Note what `wake_at` says at a position. Without a command since `wake`, that shows what `wake` has left."""
+        if wake not in self.wakes:
+            return
+        is_after_wake = self.wakes[wake] is position
+        if not is_due:
+            del self.wakes[wake]
+            if self._left_due.pop(wake, 0) and not is_after_wake:
+                # A command has removed what `wake` failed at.
+                self.faults.pop(wake, None)
+        elif is_after_wake:
+            self.wakes[wake] = None
+            self._left_due[wake] = self._left_due.get(wake, 0) + 1
+
+    def of_timer(self, part: Any, elapsed_ms: int) -> tuple[str, str] | None:
+        """Return the name of the method by which a part's timer fails, and the rest of a sentence about it."""
+        if fault := self.faults.get(part.wake_at):
+            return "wake_at", f"{fault.what}, so its timer doesn't fire"
+        left_due, fault = self._left_due.get(part.wake, 0), self.faults.get(part.wake)
+        if fault and (left_due or elapsed_ms - fault.elapsed_ms < REMEMBERED_MS):
+            return "wake", f"{fault.what}, so it hasn't finished what was due"
+        if left_due >= STUCK_WAKES:
+            return "wake", "leaves its timer due; afterwards, wake_at must return a later time, or None"
+        return None
+
+
+def _kind_of(value: object, is_item: bool = False) -> str:
+    """Describe a wrong result without its content."""
+    if type(value) is tuple and not is_item:
+        return f"a tuple with {' and '.join(dict.fromkeys(_kind_of(each, True) for each in value)) or 'no items'}"
+    if isinstance(value, dt.datetime) and value.tzinfo is None:
+        return "a datetime without a time zone"
+    return "None" if value is None else f"a value of the type {type(value).__name__}"
