@@ -21,6 +21,8 @@ from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server.own_reads import OwnReads
 
+CallSoon = Callable[[Callable[[], None]], Timer]
+
 _log = Logger()
 
 
@@ -38,13 +40,17 @@ class OwnPort:
         self._address = address
         self._accepting = accepting
 
-    def attach(self, driver: Driver) -> None:
-        """Let a client use this port without a socket, and prefer it to the leader's while this server is ready."""
+    def attach(self, driver: Driver, call_next: CallSoon | None = None) -> None:
+        """
+        Let a client use this port without a socket, and prefer it to the leader's while this server is ready.
+
+        :param call_next: calls a function as soon as the server's running code has returned. None: in the next turn.
+        """
         over_tcp = driver.connect
 
         def connect(link: Link, host: str, port: int) -> None:
             if format_address(host, port) == self._address and not self._factory.is_finishing:
-                _Pipe(self._factory, link, driver.call_soon).open(self._accepting)
+                _Pipe(self._factory, link, call_next or driver.call_soon).open(self._accepting)
             else:
                 over_tcp(link, host, port)
 
@@ -64,13 +70,11 @@ class _Pipe:
     """
     One connection in memory. It is the transport of the port's side.
 
-    Requests reach the port at once. Replies reach the client in the next turn, so that the program's code never runs
-    while the server applies entries.
+    Requests reach the port at once. Replies reach the client when the server's code has returned, so that the
+    program's code never runs while the server applies entries.
     """
 
-    def __init__(
-        self, factory: ConnectionFactory, link: Link, call_soon: Callable[[Callable[[], None]], Timer]
-    ) -> None:
+    def __init__(self, factory: ConnectionFactory, link: Link, call_soon: CallSoon) -> None:
         self._factory = factory
         self._link = link
         self._call_soon = call_soon
@@ -84,7 +88,7 @@ class _Pipe:
     # -- the client's side
 
     def open(self, accepting: Deferred[None]) -> None:
-        """Connect in the next turn."""
+        """Connect after this call has returned."""
 
         def made() -> None:
             self._soon = None
@@ -120,7 +124,7 @@ class _Pipe:
         if port is not None:
             port.connectionLost(connectionDone)
 
-    # -- the next turn
+    # -- after the server's code
 
     def _go_on_soon(self) -> None:
         if self._soon is None and self._port is not None:
@@ -165,7 +169,7 @@ class _Pipe:
             self._go_on_soon()
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
-        """Do nothing: the client takes all replies in the next turn, so the port never has to wait."""
+        """Do nothing: the client takes all replies by the next turn, so the port never has to wait."""
 
     def unregisterProducer(self) -> None:
         """Do nothing."""

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncGenerator, Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 import attrs
 from twisted.application.service import Service
-from twisted.internet.asyncioreactor import AsyncioSelectorReactor
-from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.threads import blockingCallFromThread, deferToThreadPool
@@ -39,6 +37,7 @@ from txraft.node import RaftNode
 from txraft.server import late_addresses, processes
 from txraft.server.assembly import Server, make_server, with_collector
 from txraft.server.direct import OwnPort
+from txraft.server.loop_reactor import LoopReactor
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.server.stdlib_log import forward_log
@@ -191,13 +190,15 @@ class RaftService(Service):
                 self._reactor, plan.plugin.machine, address, tls_dir=plan.config.tls_dir, user=user, password=password
             )
             if isinstance(self._reactor, LoopReactor):
-                self._client._driver.call_soon = self._reactor.loop.call_soon
+                driver = self._client._driver
+                driver.call_soon, driver.seconds = self._reactor.loop.call_soon, time.monotonic
             self._attach_client()
 
     def _attach_client(self) -> None:
         """Join the client and the server, once both exist. A worker has its client before it takes over the server."""
         if self._client is not None and self._own_port is not None:
-            self._own_port.attach(self._client._driver)
+            call_next = self._reactor.call_next if isinstance(self._reactor, LoopReactor) else None
+            self._own_port.attach(self._client._driver, call_next)
 
     def stopService(self) -> Deferred[Any]:
         """Stop the server. Fires when its ports and files are closed. Calls without a result fail."""
@@ -536,62 +537,3 @@ async def _wait_until_done(future: asyncio.Future[Any]) -> None:
             cancellation = error
     if cancellation is not None:
         raise cancellation
-
-
-def _call_logged(function: Callable[[], object]) -> None:
-    try:
-        function()
-    except Exception:
-        _log.failure("unexpected error in a call from another thread")
-
-
-class LoopReactor(AsyncioSelectorReactor):
-    """
-    A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
-
-    It isn't installed. So each server can have its own, on any loop, and beside any other reactor.
-    """
-
-    _registerAsIOThread = False
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(loop)
-        self.loop = loop
-        self._is_turn_due = False
-        self.startRunning(installSignalHandlers=False)
-
-    def installWaker(self) -> None:
-        """Do nothing: asyncio wakes up by itself."""
-
-    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> DelayedCall:
-        """Call a function later. Each write has calls without a delay, so these leave asyncio's timer alone."""
-        if delay:
-            return cast(DelayedCall, super().callLater(delay, callable, *args, **kwargs))
-        if not self._is_turn_due:
-            self.loop.call_soon(self._take_turn)
-            self._is_turn_due = True
-        return ReactorBase.callLater(self, 0, callable, *args, **kwargs)
-
-    def _take_turn(self) -> None:
-        self._is_turn_due = False
-        self.runUntilCurrent()
-
-    def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
-        """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""
-        self.loop.call_soon_threadsafe(_call_logged, partial(f, *args, **kwargs))
-
-    def crash(self) -> None:
-        """Stop, but don't stop the loop."""
-        ReactorBase.crash(self)
-
-    async def close(self) -> None:
-        """Drop all timers and connections, and end all threads."""
-        for call in self.getDelayedCalls():
-            call.cancel()
-        self.disconnectAll()
-        # A thread may still look up a host name, and the loop must not wait for it. The program may use all threads of
-        # the loop's own executor.
-        executor = ThreadPoolExecutor(1)
-        stopping = asyncio.get_running_loop().run_in_executor(executor, self.getThreadPool().stop)
-        executor.shutdown(wait=False)
-        await asyncio.wait([stopping])

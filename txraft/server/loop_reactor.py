@@ -1,0 +1,132 @@
+"""The reactor of a server that is embedded in a program with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import msgspec
+from twisted.internet.asyncioreactor import AsyncioSelectorReactor
+from twisted.internet.base import DelayedCall, ReactorBase
+from twisted.logger import Logger
+
+_log = Logger()
+
+
+class _Next(msgspec.Struct):
+    """A call that follows the running event."""
+
+    function: Callable[[], None] | None
+
+    def cancel(self) -> None:
+        self.function = None
+
+
+class LoopReactor(AsyncioSelectorReactor):
+    """
+    A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
+
+    It isn't installed. So each server can have its own, on any loop, and beside any other reactor.
+
+    Each timer is one of asyncio's. Twisted's class would sort it into a heap of its own first, and a single write has
+    several timers.
+    """
+
+    _registerAsIOThread = False
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._timers: dict[DelayedCall, asyncio.Handle] = {}
+        self._next: list[_Next] | None = None  # None between events.
+        super().__init__(loop)
+        self.startRunning(installSignalHandlers=False)
+
+    def installWaker(self) -> None:
+        """Do nothing: asyncio wakes up by itself."""
+
+    # -- events: a socket can be read, a timer is due, or another thread has called
+
+    def _handle(self, function: Callable[..., object], *arguments: Any) -> None:
+        following = self._next = []
+        try:
+            function(*arguments)
+        except KeyboardInterrupt:
+            raise
+        except BaseException:
+            # asyncio would end the program at a `SystemExit`.
+            _log.failure("unexpected error in the server's reactor")
+        finally:
+            self._next = None
+            for each in following:
+                if each.function is not None:
+                    each.function()
+
+    def call_next(self, function: Callable[[], None]) -> _Next | asyncio.Handle:
+        """Call a function when the running event is handled, which saves a turn. Outside of one, in the next turn."""
+        if self._next is None:
+            return self.loop.call_soon(function)
+        self._next.append(call := _Next(function))
+        return call
+
+    def addReader(self, reader: Any) -> None:
+        """Watch a socket. Twisted's own callback would make a context for its old logging at each read."""
+        super().addReader(reader)
+        if reader in self._readers:
+            self.loop.add_reader(self._readers[reader], self._handle, self._readOrWrite, reader, True)
+
+    def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
+        """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""
+        self.loop.call_soon_threadsafe(self._handle, partial(f, *args, **kwargs))
+
+    # -- timers
+
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: Any, **kwargs: Any) -> DelayedCall:
+        """Call a function after `delay` seconds. Calls without a delay run in the next turn, in their order."""
+        call = DelayedCall(self.seconds() + delay, callable, args, kwargs, self._cancel, self._move, self.seconds)
+        if delay:
+            self._timers[call] = self.loop.call_later(delay, self._expire, call)
+        else:
+            self._timers[call] = self.loop.call_soon(self._expire, call)
+        return call
+
+    def _expire(self, call: DelayedCall) -> None:
+        if call.time + call.delayed_time > self.seconds():
+            # `reset` has put it off, or the loop has rounded the time down, as uvloop does.
+            self._move(call)
+            return
+        del self._timers[call]
+        call.called = 1
+        self._handle(partial(call.func, *call.args, **call.kw))
+
+    def _move(self, call: DelayedCall) -> None:
+        self._timers[call].cancel()
+        call.activate_delay()
+        self._timers[call] = self.loop.call_later(call.time - self.seconds(), self._expire, call)
+
+    def _cancel(self, call: DelayedCall) -> None:
+        self._timers.pop(call).cancel()
+
+    def getDelayedCalls(self) -> list[Any]:
+        """Return the timers that have neither expired nor been cancelled."""
+        return [*self._timers]
+
+    # -- the end
+
+    def crash(self) -> None:
+        """Stop, but don't stop the loop."""
+        ReactorBase.crash(self)
+
+    async def close(self) -> None:
+        """Drop all timers and connections, and end all threads."""
+        for call in self.getDelayedCalls():
+            call.cancel()
+        self.disconnectAll()
+        # A thread may still look up a host name, and the loop must not wait for it. The program may use all threads of
+        # the loop's own executor.
+        executor = ThreadPoolExecutor(1)
+        stopping = asyncio.get_running_loop().run_in_executor(executor, self.getThreadPool().stop)
+        executor.shutdown(wait=False)
+        await asyncio.wait([stopping])
