@@ -18,7 +18,7 @@ from queue import SimpleQueue
 from time import monotonic
 from typing import Any
 
-import attrs
+import msgspec
 import pytest
 
 from tests.support.client_bank import Bank
@@ -350,7 +350,7 @@ def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_thei
         assert slow.held.empty(), "the interrupted call isn't repeated"
 
 
-@pytest.mark.parametrize("step", ["command", "received"])
+@pytest.mark.parametrize("step", ["begin", "received"])
 def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_loses_nor_doubles_it(slow, step):
     with connect(Bank, slow.address) as bank:
         protocol = bank.txraft_client._protocol
@@ -372,7 +372,7 @@ def test_a_call_whose_outcome_an_interruption_has_lost_ends_as_unknown(slow, mon
     monkeypatch.setattr("txraft.client.blocking.LOST_S", 0.01)
     client = _Client(slow.address, 0.2, None)
     ready = client._protocol.ready
-    client._protocol.ready = lambda now: attrs.evolve(ready(now), outcomes=())
+    client._protocol.ready = lambda now: msgspec.structs.replace(ready(now), outcomes=())
     assert isinstance(client.outcome(Bank.deposit, ("ann", 1), {}), OutcomeUnknown)
     client.close()
 

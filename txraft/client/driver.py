@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 import os
 import random
+from asyncio import InvalidStateError
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import count
 from typing import Any, Protocol, cast
 
-from txraft.client.protocol import ClientProtocol, Narrow
+from txraft.client.protocol import COMMAND, QUERY, WATCH, ClientProtocol, Narrow
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
@@ -102,9 +103,11 @@ class Link:
 
     def received(self, data: bytes) -> None:
         """The server has sent something."""
-        if self._driver.link is self:
-            self._driver.protocol.received(data, self._driver.seconds())
-            self._driver.run()
+        driver = self._driver
+        if driver.link is self:
+            now = driver.seconds()
+            driver.protocol.received(data, now)
+            driver.run(now)
 
     def lost(self, why: str, cause: BaseException | None = None) -> None:
         """The connection is lost, or couldn't be made. See `ClientProtocol.disconnected`."""
@@ -181,19 +184,20 @@ class Driver:
             # Both would use one event loop, one connection and one session.
             raise RuntimeError(FORKED)
         method = self.methods[method]
-        request, own = encode_call(method, args, kwargs), self.own_reads
-        bound_ms = 0 if own is None or seen is not None else max_age_ms(method)
-        if bound_ms and own is not None:
+        request = encode_call(method, args, kwargs)
+        kind, narrowing, bound_ms = _way_of(method, seen is not None)
+        if bound_ms and (own := self.own_reads) is not None:
             outcome = own.outcome(marked(request, self.protocol.numbering.mark_of(request)), bound_ms)
             if outcome:
                 return self._answer(on_outcome, outcome, own.must_yield)
-        call_id = begin(self.protocol, method, request, seen, self.seconds())
+        now = self.seconds()
+        call_id = self.protocol.begin(kind, request, now, narrowing, seen or b"", bound_ms)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
         if self._is_sequential and len(self._waiting) == 1:
             # Probably no other call follows in this turn, so this one doesn't wait for its end.
-            self._act()
+            self._act(now)
             if self._outcomes:
                 self._run_soon()
             return call_id
@@ -202,7 +206,7 @@ class Driver:
         self._new_calls += 1
         if self._new_calls == GROUP_CALLS:
             # Callers get outcomes only after this turn. They may make further calls then.
-            self._act()
+            self._act(now)
         return call_id
 
     def _answer(self, on_outcome: OnOutcome, outcome: bytes, is_later: bool) -> int:
@@ -248,19 +252,22 @@ class Driver:
         self._is_sequential = len(self._waiting) == 1
         self.run()
 
-    def run(self) -> None:
+    def run(self, now: float | None = None) -> None:
         """Do what is to be done now, and tell the callers what has come out."""
-        self._act()
+        self._act(self.seconds() if now is None else now)
         outcomes, self._outcomes = self._outcomes, []
         for call_id, outcome in outcomes:
             if call_id in self._limits:
                 self._limits.pop(call_id).cancel()
             if on_outcome := self._waiting.pop(call_id, None):
-                on_outcome(outcome)
+                try:  # noqa: SIM105
+                    on_outcome(outcome)
+                except InvalidStateError:
+                    pass  # A future of a cancelled task, which gives up its call only in the next turn.
 
-    def _act(self) -> None:
+    def _act(self, now: float) -> None:
         self._new_calls = 0
-        ready = self.protocol.ready(self.seconds())
+        ready = self.protocol.ready(now)
         if ready.disconnect and self.link is not None:
             link, self.link = self.link, None
             link.abort()
@@ -270,14 +277,13 @@ class Driver:
             self.connect(self.link, *ready.connect)
         if ready.data and self.link is not None:
             self.link.write(ready.data)
-        self._wake_at(ready.wake_at)
+        if self._timer is None or ready.wake_at < self._timer_at:
+            self._wake_at(ready.wake_at)
         self._outcomes += ready.outcomes
 
     def _wake_at(self, time: float) -> None:
-        """Call `run` at this time, or earlier."""
+        """Call `run` at this time."""
         if self._timer is not None:
-            if self._timer_at <= time:
-                return
             self._timer.cancel()
             self._timer = None
         if time < float("inf"):
@@ -318,22 +324,19 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     :param seen: None: an ordinary call. Else the call watches a query. See `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
-    is_command, narrowing = _about(method)
-    if seen is None:
-        if is_command:
-            return protocol.command(request, now, narrowing)
-        if bound_ms := max_age_ms(method):
-            return protocol.stale_query(request, bound_ms, now, narrowing)
-        return protocol.query(request, now, narrowing)
-    require_not_stale(method)
-    if is_command:
-        raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
-    return protocol.watch(request, seen, now, narrowing)
+    kind, narrowing, bound_ms = _way_of(method, seen is not None)
+    return protocol.begin(kind, request, now, narrowing, seen or b"", bound_ms)
 
 
 @cache
-def _about(method: Callable[..., Any]) -> tuple[bool, Narrow]:
-    return signature_of(method).is_command, partial(narrow, method)
+def _way_of(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int]:
+    """Return the kind of a method's calls, how to narrow them, and their bound if they are stale."""
+    kind = COMMAND if signature_of(method).is_command else QUERY
+    if is_watched:
+        require_not_stale(method)
+        if kind == COMMAND:
+            raise TypeError(f"{method.__qualname__} is a command; only a @query can be watched")
+    return WATCH if is_watched else kind, partial(narrow, method), max_age_ms(method)
 
 
 def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:

@@ -106,7 +106,7 @@ _TLS_ADVICE = {
     TlsFault.EXPLAINED: "",
 }
 
-_COMMAND, _QUERY, _WATCH, _OPEN = range(4)
+COMMAND, QUERY, WATCH, OPEN = range(4)
 """What a call asks for. This isn't an enum, because Python takes much longer to find a member of one."""
 
 _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
@@ -186,6 +186,7 @@ class _Call(msgspec.Struct, eq=False):
     deadline: float
     seen: bytes = b""
     narrow: Narrow | None = None
+    max_age_ms: int = 0
     mark: int = 0
     is_unchanged: bool = False
     session: _Session | None = None
@@ -193,7 +194,6 @@ class _Call(msgspec.Struct, eq=False):
     refusals: int = 0
     is_in_doubt: bool = False
     is_over: bool = False
-    max_age_ms: int = 0
     is_alone: bool = False
     pack: _Call | None = None
     members: Sequence[_Call] = ()
@@ -274,14 +274,14 @@ class _Connection:
     costs: _Costs | None = None
 
     def add(self, call: _Call) -> None:
-        if call.kind is _WATCH:
+        if call.kind is WATCH:
             self.watches[call.id] = call
         else:
             self.pending[call.id] = call
             self.pending_bytes += len(call.body)
 
     def remove(self, call: _Call) -> None:
-        if call.kind is _WATCH:
+        if call.kind is WATCH:
             del self.watches[call.id]
         else:
             del self.pending[call.id]
@@ -292,8 +292,7 @@ class _Connection:
         return not (self.is_leaving or (self.pending and is_full))
 
 
-@attrs.define
-class Ready:
+class Ready(msgspec.Struct):
     """
     What the driver does next, in this order.
 
@@ -367,11 +366,11 @@ class ClientProtocol:
 
     def command(self, command: bytes, now: float, narrow: Narrow | None = None) -> int:
         """Begin to carry out a command. Return the call's id."""
-        return self._begin(_COMMAND, command, now, narrow)
+        return self.begin(COMMAND, command, now, narrow)
 
     def query(self, request: bytes, now: float, narrow: Narrow | None = None) -> int:
         """Begin a linearizable read. Return the call's id."""
-        return self._begin(_QUERY, request, now, narrow)
+        return self.begin(QUERY, request, now, narrow)
 
     def stale_query(self, request: bytes, max_age_ms: int, now: float, narrow: Narrow | None = None) -> int:
         """
@@ -379,12 +378,7 @@ class ClientProtocol:
 
         A client that makes only such calls doesn't go to the leader. It stays with a server until that one refuses.
         """
-        needs_leader = self._needs_leader
-        call_id = self._begin(_QUERY, request, now, narrow)
-        self._needs_leader = needs_leader
-        if call_id in self._calls:
-            self._calls[call_id].max_age_ms = max_age_ms
-        return call_id
+        return self.begin(QUERY, request, now, narrow, b"", max_age_ms)
 
     def watch(self, request: bytes, seen: bytes, now: float, narrow: Narrow | None = None) -> int:
         """
@@ -397,19 +391,23 @@ class ClientProtocol:
 
         :param seen: the `digest` of the outcome that the caller knows; empty if it knows none.
         """
-        return self._begin(_WATCH, request, now, narrow, seen)
+        return self.begin(WATCH, request, now, narrow, seen)
 
-    def _begin(self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"") -> int:
+    def begin(
+        self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"", max_age_ms: int = 0
+    ) -> int:
+        """Do what one of the four methods above does. `kind` is `COMMAND`, `QUERY` or `WATCH`."""
         call_id = next(self._ids)
-        call = self._calls[call_id] = _Call(call_id, kind, body, now + self._timeout_s, seen, narrow)
+        call = self._calls[call_id] = _Call(call_id, kind, body, now + self._timeout_s, seen, narrow, max_age_ms)
         if self.numbering.marks:
             call.mark = self.numbering.mark_of(body)
             call.body = marked(body, call.mark)
-        self._needs_leader = True
+        if not max_age_ms:
+            self._needs_leader = True
         if self._why_closed:
             self._stop_waiting(call, self._why_closed)
         else:
-            (self._commands if kind is _COMMAND else self._queries).append(call)
+            (self._commands if kind is COMMAND else self._queries).append(call)
         return call_id
 
     def give_up(self, call_id: int) -> None:
@@ -429,7 +427,7 @@ class ClientProtocol:
 
     def end_late(self, call_id: int, timeout_s: float) -> None:
         """End a call that had a shorter timeout of its own. For a watch, that is no failure of the cluster."""
-        if call_id in self._calls and self._calls[call_id].kind is _WATCH:
+        if call_id in self._calls and self._calls[call_id].kind is WATCH:
             self._end(self._calls[call_id], TimeoutError("the query hasn't had the result in time"))
         self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {self._last_problem()}")
 
@@ -487,12 +485,15 @@ class ClientProtocol:
         assert connection is not None
         if connection.dead_at < inf:
             connection.dead_at = now + SILENCE_S
+        reason = ""
         try:
-            reasons = [self._take(connection, reply, now) for reply in connection.reader.feed(data)]
+            for reply in connection.reader.feed(data):
+                why = self._take(connection, reply, now)
+                reason = reason or why
         except ProtocolError as error:
             self._lose(f"this isn't txraft's port for typed machines: {error}", now)
             return
-        if reason := next(filter(None, reasons), ""):
+        if reason:
             self._leave(reason, now)
 
     # -- what the driver does
@@ -506,28 +507,26 @@ class ClientProtocol:
             problem = self._problem
             self._leave(f"the leader is {self._leader}", now)
             self._problem = problem or self._problem
-        self._end_late_calls(now)
+        deadline = self._end_late_calls(now) if self._calls else inf
         if now >= self._retry_at:
             refused, self._refused, self._retry_at = self._refused, [], inf
             self._send_again(refused)
-        connect = self._connect(now)
-        data = self._fill(self._connection, now) if self._connection is not None else b""
-        ready = Ready(self._must_disconnect, connect, data, self._outcomes, self._wake_at())
+        connect = self._connect(now) if self._connection is None else None
+        if (connection := self._connection) is not None:
+            data = self._fill(connection, now)
+            wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
+        else:
+            data, wake_at = b"", min(self._retry_at, deadline, self._connect_at if self._calls else inf)
+        ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at)
         # Last, so that Ctrl-C loses no outcome.
         self._must_disconnect, self._outcomes = False, []
         return ready
-
-    def _wake_at(self) -> float:
-        deadline = next(iter(self._calls.values())).deadline if self._calls else inf
-        if (connection := self._connection) is not None:
-            return min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
-        return min(self._retry_at, deadline, self._connect_at if self._calls else inf)
 
     # -- the connection
 
     def _connect(self, now: float) -> tuple[str, int] | None:
         """Return the server to connect to, if a connection is needed now."""
-        if self._connection is not None or not self._calls or now < self._connect_at:
+        if not self._calls or now < self._connect_at:
             return None
         address, self._leader = self._leader, ""
         if not self._may_follow(address, now):
@@ -703,7 +702,7 @@ class ClientProtocol:
         if refused.reason is Reason.NOT_LEADER:
             self._leader = _valid_address(refused.leader)
             return refused.text or "not the leader"
-        if refused.reason is Reason.RESULT_LOST and call.kind is not _OPEN:
+        if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
         elif refused.reason is Reason.REFUSED and call.members and not call.is_in_doubt:
             # Its calls alone may be welcome, for example if the leader has a lower `max_command_bytes`.
@@ -711,7 +710,7 @@ class ClientProtocol:
             for member in members:
                 member.is_alone = True
             self._send_again(members)
-        elif refused.reason is Reason.REFUSED and call.kind is not _OPEN:
+        elif refused.reason is Reason.REFUSED and call.kind is not OPEN:
             self._fail(call, Refusal(refused.text))
         else:
             if refused.reason is Reason.SESSION_EXPIRED and call.session is self._session:
@@ -733,7 +732,7 @@ class ClientProtocol:
             can_open = self._session is None and not self._is_opening and not connection.welcome.no_commands
             if self._commands and can_open:
                 self._is_opening = True
-                self._queries.append(_Call(next(self._ids), _OPEN, b"", inf))
+                self._queries.append(_Call(next(self._ids), OPEN, b"", inf))
             frames = self._requests(connection, connection.welcome)
             if frames and connection.hello_at < inf:
                 connection.hello_at = min(connection.hello_at, now + connection.check_s)
@@ -797,7 +796,7 @@ class ClientProtocol:
         if len(members) < 2:
             return queue[0]
         body = packs.encode_pack([call.body for call in members])
-        pack = _Call(next(self._ids), _COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
+        pack = _Call(next(self._ids), COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
         # In one step, which Ctrl-C can't interrupt. A member that didn't know its pack would be sent twice.
         _each(map(setattr, members, repeat("pack"), repeat(pack)))
         for _ in members:
@@ -823,18 +822,18 @@ class ClientProtocol:
         """Return False if the call must wait. Ends the call if it can't be sent at all."""
         if call.is_over:
             return True
-        if call.kind is _OPEN:
+        if call.kind is OPEN:
             # No caller waits for it. If the user has lost the right since its first attempt, the commands fail below.
             if welcome.no_commands:
                 call.is_over, self._is_opening = True, False
             return True
-        if refusal := welcome.no_commands if call.kind is _COMMAND else welcome.no_queries:
+        if refusal := welcome.no_commands if call.kind is COMMAND else welcome.no_queries:
             self._fail(call, NotAllowed(refusal))
             return True
         if len(call.body) > welcome.max_command_bytes:
             self._fail(call, CommandTooLarge(len(call.body), "max_command_bytes", welcome.max_command_bytes))
             return True
-        if call.kind is not _COMMAND:
+        if call.kind is not COMMAND:
             return True
         if self._session is None:
             return False
@@ -846,22 +845,27 @@ class ClientProtocol:
     def _send_again(self, calls: Iterable[_Call]) -> None:
         """Put calls back into the queues."""
         again = dict.fromkeys(call.pack or call for call in calls if not call.is_over)
-        self._queries.extend(call for call in again if call.kind is not _COMMAND)
-        commands = [*(call for call in again if call.kind is _COMMAND), *self._commands]
+        self._queries.extend(call for call in again if call.kind is not COMMAND)
+        commands = [*(call for call in again if call.kind is COMMAND), *self._commands]
         # A new command may have to wait until one of the others has its result.
         commands.sort(key=lambda call: call.session is None or call.session is not self._session)
         # The same queue, since `_requests` may be emptying it.
         self._commands.clear()
         self._commands += commands
 
-    def _end_late_calls(self, now: float) -> None:
-        while self._calls and (call := next(iter(self._calls.values()))).deadline <= now:
+    def _end_late_calls(self, now: float) -> float:
+        """Return the earliest deadline of the other calls."""
+        while self._calls:
+            call = next(iter(self._calls.values()))
+            if call.deadline > now:
+                return call.deadline
             if call.is_unchanged:
                 self._extend(call, now)
             else:
                 self._stop_waiting(
                     call, f"no answer within {self._timeout_s:g} s; last problem: {self._last_problem()}"
                 )
+        return inf
 
     def _last_problem(self) -> str:
         if self._problem or self._connection is None:
@@ -894,7 +898,7 @@ class ClientProtocol:
 
     def _fail(self, call: _Call, error: Refusal) -> None:
         """End a call of which the last attempt did nothing. An earlier attempt may still be carried out."""
-        is_unknown = call.is_in_doubt and call.kind is _COMMAND
+        is_unknown = call.is_in_doubt and call.kind is COMMAND
         self._end(call, OutcomeUnknown(0, str(error)) if is_unknown else error)
 
     def _end(self, call: _Call, outcome: bytes | Exception) -> None:
@@ -933,9 +937,9 @@ def _must_unpack(pack: _Call, welcome: Welcome) -> bool:
 def _request(call: _Call, lowest: int, welcome: Welcome) -> Request:
     if call.session is not None:
         return (Pack if call.members else Command)(call.id, call.session.id, call.sequence, lowest, call.body)
-    if call.kind is _OPEN:
+    if call.kind is OPEN:
         return Open(call.id)
-    if call.kind is _WATCH:
+    if call.kind is WATCH:
         return Watch(call.id, call.body, call.seen)
     # A server of release 0.3 gets an ordinary query, whose result is young enough for any bound.
     if call.max_age_ms and welcome.answers_stale:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine
-from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -47,7 +46,7 @@ class HomeLoop:
         if asyncio.get_running_loop() is not self.loop:
             return await self.run(self.outcome, driver, method, args, kwargs, seen, timeout_s)
         future: asyncio.Future[bytes | Exception] = asyncio.Future(loop=self.loop)
-        call_id = driver.call(method, args, kwargs, partial(_end, future), seen, timeout_s)
+        call_id = driver.call(method, args, kwargs, future.set_result, seen, timeout_s)
         try:
             return await future
         except BaseException:
@@ -80,9 +79,3 @@ class HomeLoop:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
             raise Stopped("the event loop of this client or server has ended; call it inside of its `async with`")
-
-
-def _end(future: asyncio.Future[bytes | Exception], outcome: bytes | Exception) -> None:
-    # A cancelled task gives up its call only in the next turn, and the outcome may come before.
-    if not future.done():
-        future.set_result(outcome)

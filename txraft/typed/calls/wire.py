@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 from hashlib import blake2b
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -227,6 +227,7 @@ class Costs(_Message, tag=6):
 Reply = Welcome | Opened | Result | Refused | Unchanged | Costs
 
 T = TypeVar("T")
+_JOINED = Requests, Replies
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -270,8 +271,8 @@ class Reader(Generic[T]):
         try:
             for payload in self._splitter.feed(data):
                 message = self._decoder.decode(payload)
-                if isinstance(message, Requests | Replies):
-                    messages += cast(list[T], message.messages)
+                if type(message) in _JOINED:
+                    messages += message.messages
                 else:
                     messages.append(message)
         except (FramingError, msgspec.MsgspecError, RecursionError) as error:
