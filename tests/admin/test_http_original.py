@@ -163,7 +163,7 @@ def test_the_form_of_the_page_works_from_a_browser():
     [form], [field] = page.all("form"), page.all("input")
     from_browser = {"origin": "http://127.0.0.1:29998", "sec_fetch_site": "same-origin", "content_type": FORM}
     body = urlencode({field["name"]: "x"}).encode()
-    assert admin.ask(form["method"].upper(), form["action"], body, **from_browser).text == "OK s1.example:29998\n"
+    assert admin.ask(form["method"].upper(), "/" + form["action"], body, **from_browser).text == "OK s1.example:29998\n"
 
 
 def test_the_page_says_what_the_server_is_waiting_for():
@@ -178,7 +178,7 @@ def test_the_log_has_pages():
         post(admin, "/append_log_entry", content=f"entry-{number}")
     page = Reader(admin.ask("GET", "/stat?count=5").text)
     assert "entry-" not in page.words
-    links = {link["href"] for link in page.all("a") if link["href"].startswith("/stat?")}
+    links = {"/" + link["href"] for link in page.all("a") if link["href"].startswith("stat?")}
     assert len(links) == 4
     for link in links:
         assert admin.ask("GET", link).code == 200
@@ -196,10 +196,10 @@ def test_the_links_to_older_pages_show_every_entry_once():
     while not pages or pages[-1][-1] != 1:
         page = admin.ask("GET", target).text
         pages.append([int(index) for index in re.findall(r'<tr><td class="number">(\d+)</td>', page)])
-        target = html.unescape(re.search(r'href="([^"]*)">older<', page)[1])
+        target = "/" + html.unescape(re.search(r'href="([^"]*)">older<', page)[1])
     assert [index for shown in pages[:-1] for index in shown] == list(range(last, pages[-2][-1] - 1, -1))
     assert pages[-1] == list(range(5, 0, -1))
-    newer = admin.ask("GET", html.unescape(re.search(r'href="([^"]*)">newer<', page)[1])).text
+    newer = admin.ask("GET", "/" + html.unescape(re.search(r'href="([^"]*)">newer<', page)[1])).text
     assert re.findall(r'<tr><td class="number">(\d+)</td>', newer) == [str(index) for index in range(10, 5, -1)]
 
 
@@ -209,7 +209,7 @@ def test_older_leads_back_from_the_page_after_the_newest_entry():
         post(admin, "/append_log_entry", content=f"entry-{number}")
     newest = page = admin.ask("GET", "/stat?count=5").text
     for name in ("newer", "newer", "older"):
-        page = admin.ask("GET", html.unescape(re.search(rf'href="([^"]*)">{name}<', page)[1])).text
+        page = admin.ask("GET", "/" + html.unescape(re.search(rf'href="([^"]*)">{name}<', page)[1])).text
     shown, expected = (re.findall(r'<tr><td class="number">(\d+)</td>', text) for text in (page, newest))
     assert shown == expected
 
@@ -229,8 +229,8 @@ def test_values_on_the_page_are_escaped(text):
     count = {tag: len(page.all(tag)) for tag in ("script", "img", "svg", "form", "style", "title", "b", "iframe")}
     assert count == {tag: len(before.all(tag)) for tag in count}
     assert not [name for _, found in page.elements for name in found if name.startswith("on")]
-    pages = ("/", "/application", "/metrics")
-    assert all(link["href"].startswith("/stat") or link["href"] in pages for link in page.all("a"))
+    pages = ("./", "application", "metrics")
+    assert all(link["href"].startswith("stat") or link["href"] in pages for link in page.all("a"))
     assert text.replace("\r\n", "\n") in page.words.replace("\r\n", "\n")
     assert "Set-Cookie" not in answer.headers
 
@@ -251,6 +251,6 @@ def test_a_page_needs_only_files_of_its_own_server_and_has_no_inline_code(path):
     answer = admin.ask("GET", path)
     page = Reader(answer.text)
     needed = [found.get("src") or found["href"] for tag in ("script", "link", "img") for found in page.all(tag)]
-    assert "/static/style.css" in needed and not page.all("style")
-    assert {admin.ask("GET", each).code for each in needed} == {200}
+    assert "static/style.css" in needed and not page.all("style")
+    assert {admin.ask("GET", f"/{each}").code for each in needed} == {200}
     assert "script-src 'self';" in answer.headers["Content-Security-Policy"]

@@ -505,7 +505,8 @@ def document() -> dict[str, Any]:
     return {
         "openapi": "3.1.0",
         "info": {"title": "txraft admin", "version": "1.0", "description": _DESCRIPTION},
-        "servers": [{"url": "/"}],
+        # Relative to the document, so that a proxy may add a prefix to the paths.
+        "servers": [{"url": ".."}],
         "security": [{}, {"bearer": []}, {"basic": []}],
         "paths": {route.path: {route.method.lower(): _operation(route, schemas)} for route in routes},
         "components": {

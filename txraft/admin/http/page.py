@@ -107,7 +107,7 @@ def _links(log: Answer, query: dict[str, Any]) -> list[Tag]:
         ("newer", {**query, "first": min(first + query["count"], stop)}),
         ("hide content" if query["payloads"] else "show content", {**query, "payloads": not query["payloads"]}),
     ]
-    return [tags.a(text, href="/stat?" + _encode(values)) for text, values in links]
+    return [tags.a(text, href="stat?" + _encode(values)) for text, values in links]
 
 
 def _entry(entry: Answer) -> Tag:

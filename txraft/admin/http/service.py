@@ -11,8 +11,15 @@ import socket
 from typing import Any
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall, IPushProducer, IReactorTime, IStreamServerEndpoint
+from twisted.internet.interfaces import (
+    IDelayedCall,
+    IHalfCloseableProtocol,
+    IPushProducer,
+    IReactorTime,
+    IStreamServerEndpoint,
+)
 from twisted.logger import Logger
+from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
 from twisted.web.http import Request
 from twisted.web.resource import Resource
@@ -42,6 +49,7 @@ from txraft.admin.http.probes import probe_endpoints
 from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
 from txraft.net.addresses import parse_address
+from txraft.net.http_heads import asks_to_close, split_target
 from txraft.net.tcp import Pace, certificate_of
 
 MAX_CONNECTIONS = 200
@@ -68,11 +76,31 @@ def host_names(server_id: str, admin_address: str) -> frozenset[str]:
     return frozenset([*hosts, socket.gethostname().lower()])
 
 
+@implementer(IHalfCloseableProtocol)
+class _Connection(ProtocolWrapper):
+    """A connection whose client may close its side, and still gets the responses that are due (RFC 9112 §9.6)."""
+
+    factory: Any
+
+    def readConnectionLost(self) -> None:
+        """Close the connection after the last response."""
+        request = self.factory.wrappedFactory.resource.request_of(self)
+        if request is None:
+            self.loseConnection()
+        else:
+            # By then, Twisted has begun the next request, if the client has sent one.
+            request.notifyFinish().addCallbacks(lambda _: self.readConnectionLost(), lambda _: None)
+
+    def writeConnectionLost(self) -> None:
+        """Never called, since this side closes both directions at once."""
+
+
 class HttpService(PortService):
     """Serves a resource on one port."""
 
     def __init__(self, reactor: Any, resource: AdminResource, endpoint: IStreamServerEndpoint) -> None:
         connections = Connections(AdminSite(resource, reactor), MAX_CONNECTIONS, resource.is_serving)
+        connections.protocol = _Connection
         super().__init__(endpoint, reactor, lambda: connections)
         self.resource = resource
 
@@ -185,8 +213,12 @@ class AdminResource(Resource):
 
     def is_serving(self, connection: Any) -> bool:
         """Return whether a request of this connection waits for its response. Without the token, none ever waits."""
-        channels = (request.channel for request in self.pending)
-        return any(channel is not None and channel.transport is connection for channel in channels)
+        return self.request_of(connection) is not None
+
+    def request_of(self, connection: Any) -> Request | None:
+        """Return the request of this connection that waits for its response, or None."""
+        waiting = (each for each in self.pending if not each.finished and each.channel is not None)
+        return next((each for each in waiting if each.channel.transport is connection), None)
 
     def cut_files(self) -> None:
         """Cut all downloads, now and later, because they could delay the stop for hours."""
@@ -263,9 +295,19 @@ def _client_of(request: Request) -> str:
 
 
 class _Request(SiteRequest):
-    """A request that keeps only as much of its body as our endpoints accept."""
+    """A request that follows RFC 9112, and keeps only as much of its body as our endpoints accept."""
 
     _body_bytes = 0
+
+    def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
+        """Twisted takes a whole URL for a path, and finds `close` only in a header without commas."""
+        host, path = split_target(path)
+        if host is not None:
+            self.requestHeaders.setRawHeaders(b"Host", [host])
+        if asks_to_close(self.requestHeaders.getRawHeaders(b"Connection", [])):
+            self.channel.persistent = False
+            self.setHeader(b"Connection", b"close")
+        super().requestReceived(command, path, version)
 
     def handleContentChunk(self, data: bytes) -> None:
         """Keep one byte more than allowed, so that the endpoint sees the excess. Disconnect if the body never ends."""

@@ -1,7 +1,7 @@
 // The page "Application": the machine's class, and the choice between its methods, its state and its tables.
 // The part of the address after # says what is shown, so a browser's Back and bookmarks work.
 
-import { ask, byId, duration, make, number, write } from "./common.js";
+import { ask, byId, duration, make, number, urlOf, write } from "./common.js";
 import { showDoc } from "./forms.js";
 import { showMethods } from "./methods.js";
 import { showState } from "./state.js";
@@ -47,7 +47,7 @@ function aboutPlugin() {
 
 /** A plugin has no counts, but it may have metrics of its own. */
 async function showFigures() {
-  const text = await (await fetch(`${location.origin}/metrics`, { signal: AbortSignal.timeout(RETRY_MS) })).text();
+  const text = await (await fetch(urlOf("/metrics"), { signal: AbortSignal.timeout(RETRY_MS) })).text();
   const figures = [...text.matchAll(/^txraft_(?:machine|plugin)_(\w+) (\S+)$/gm)].map(([, name, value]) => {
     const shown = Number.isInteger(+value) ? number(+value) : value;
     return make("div", {}, make("dt", {}, name.replaceAll("_", " ")), make("dd", {}, shown));

@@ -3,13 +3,18 @@
 
 export const byId = (id) => document.getElementById(id);
 
+/**
+ * Return the address of a path of this server, with the prefix that a proxy may have added.
+ * The origin has no user name and password. fetch refuses an address with them.
+ */
+export const urlOf = (path) => location.origin + location.pathname.replace(/\/[^/]*$/, "") + path;
+
 /** Return the JSON answer. Throw an Error with a sentence; its `problem` is the server's error, if there is one. */
 export async function ask(path, body, signal) {
   const options = body
     ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal }
     : { signal: AbortSignal.timeout(2000) };
-  // The origin has no user name and password. fetch refuses an address with them.
-  const response = await fetch(location.origin + path, options);
+  const response = await fetch(urlOf(path), options);
   const answer = await response.json();
   if (!response.ok) {
     const { message, advice } = answer.error;

@@ -142,7 +142,7 @@ function showEvents() {
 function continueChange() {
   const wanted = new URLSearchParams(location.hash.slice(1));
   if (!wanted.has("change")) return;
-  history.replaceState(null, "", "/");
+  history.replaceState(null, "", location.pathname);
   const isMember = health.servers.some((server) => server.server_id === wanted.get("server"));
   if (isMember || wanted.get("change") === "add") openChange(wanted.get("change"), wanted.get("server"), health);
 }

@@ -1,7 +1,7 @@
 // The browser for a machine's state. The server writes each value as a text, so no number is rounded here.
 
 import { Browser, PAGE, addressOf, tableOf } from "./browser.js";
-import { ask, byId, count, make, number } from "./common.js";
+import { ask, byId, count, make, number, urlOf } from "./common.js";
 import { MAX_SHOWN, showJson } from "./json.js";
 
 /** A longer preview may not fit into its row, so its key is a link. */
@@ -35,7 +35,7 @@ async function load({ path, offset }, signal) {
 /** Return a little more than can be shown of a value's JSON. The value may be huge. */
 async function beginningOf(path, signal) {
   const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ path }) };
-  const response = await fetch(`${location.origin}/v1/state`, { ...options, signal });
+  const response = await fetch(urlOf("/v1/state"), { ...options, signal });
   if (!response.ok) throw Object.assign(new Error(), { problem: (await response.json()).error });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
