@@ -419,7 +419,7 @@ def test_a_proxy_that_changes_the_host_is_named_as_a_cause(bank):
 
 def test_a_watch_sends_each_new_result_and_ends_with_an_exception(bank):
     client = bank.connect()
-    assert client.ask("GET", BALANCE, **EVENTS).headers["content-type"] == "text/event-stream"
+    assert client.ask("GET", BALANCE, **EVENTS).headers["content-type"] == "text/event-stream; charset=utf-8"
     for account, amount in ("ann", 5), ("bob", 1), ("ann", 7), ("ann", 1):
         bank.ask("POST", DEPOSIT, {"account": account, "amount": amount})
         bank.cluster.run(0.1)
@@ -449,6 +449,19 @@ def test_a_watch_ends_with_its_connection_and_with_its_user(bank):
     gone.connection.connectionLost()
     bank.change_user(ChangeKind.REMOVE, "ann")
     assert (len(bank.cluster.elect().watches), removed.response.events[-1]["status"]) == (0, 401)
+
+
+def test_a_watch_ends_when_the_password_of_its_user_changes(bank):
+    for name in "ann", "bob":
+        bank.change_user(ChangeKind.ADD, name, PASSWORD)
+    ann, bob = (bank.connect().begin("GET", BALANCE, user=name, **EVENTS) for name in ("ann", "bob"))
+    ann.wait(), bob.wait()
+    bank.change_user(ChangeKind.CHANGE, "ann", "another password")
+    assert (ann.is_closed, bob.is_closed) == (True, False)
+    bank.ask("POST", DEPOSIT, FIVE, user="bob")
+    bank.cluster.run(0.1)
+    first, last = ann.response.events
+    assert (first, last["status"], bob.response.events) == (0, 401, [0, 5])
 
 
 @pytest.mark.parametrize(

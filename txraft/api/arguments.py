@@ -20,7 +20,8 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import arguments_from_body, arguments_from_texts
-from txraft.typed.json.json_types import DICTS, RECORDS, SETS, alternatives, is_array
+from txraft.typed.json.json_schemas import flat_array
+from txraft.typed.json.json_types import DICTS, RECORDS, SETS, alternatives, fits, from_text, is_array
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 
 MAX_VALUES = 5000
@@ -32,6 +33,8 @@ _KEY = re.compile(KEY_PATTERN.encode())
 _JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]{1,300}[eE]|-?[0-9.]{300})")
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
+_SIMPLE = (kinds.StrType, kinds.IntType)
+"""The most frequent types, which take a short cut."""
 _encode = msgspec.json.Encoder().encode
 
 
@@ -52,10 +55,34 @@ def arguments_of(exchange: BaseExchange, method: MethodInfo, query: bytes) -> An
             pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict") if query else []
         except ValueError:
             raise Problem(Kind.BAD_REQUEST, "the query string isn't percent-encoded UTF-8") from None
-        arguments = arguments_from_texts(method, pairs)
+        arguments = _from_query(method, pairs)
     if isinstance(arguments, dict):
         _require_few_values(arguments)
     return arguments
+
+
+def _from_query(method: MethodInfo, pairs: list[tuple[str, str]]) -> dict[str, Any]:
+    """An array may be JSON, or have a pair for each item. So a client sends no pair for an empty one."""
+    arrays = {}
+    for each in method.parameters:
+        if not isinstance(each.kind, _SIMPLE) and (array := flat_array(each.kind)) is not None:
+            texts = [text for name, text in pairs if name == each.name]
+            if len(texts) == 1 and _is_whole(texts[0], each.kind):
+                continue
+            if texts or (each.is_required and isinstance(array, kinds.CollectionType)):
+                types = [_types_at(place, [array]) or [kinds.StrType()] for place in range(len(texts))]
+                arrays[each.name] = [from_text(text, kind) for text, [kind] in zip(texts, types, strict=True)]
+    return arguments_from_texts(method, [pair for pair in pairs if pair[0] not in arrays]) | arrays
+
+
+def _is_whole(text: str, kind: kinds.Type) -> bool:
+    """
+    Return whether the only text for an array is meant as its JSON, and not as its only item.
+
+    `[a,b]` counts as JSON, and is refused. It is more likely that a shell has removed the quotes.
+    """
+    text = text.strip()
+    return (text.startswith("[") and text.endswith("]")) or (text == "null" and fits(None, kind))
 
 
 def _from_body(exchange: BaseExchange) -> Any:

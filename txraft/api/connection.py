@@ -7,6 +7,7 @@ can pile up work or responses. Each response is one write.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
@@ -51,6 +52,9 @@ _OF_FRAMING = frozenset([b"Content-Length", b"Transfer-Encoding", b"Connection",
 
 _MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
 """Each other status tells the client that nothing was done."""
+
+_LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
+"""JSON allows these in a text. But requests and httpx end a line there, so an event has them as escapes."""
 
 _SAFETY = b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nCross-Origin-Resource-Policy: same-origin\r\n"
 
@@ -164,13 +168,15 @@ class Exchange(BaseExchange, http.Request):
         """Send a server-sent event. The first one begins the response."""
         if self.is_over:
             return
+        if not event.isascii():
+            event = _LINE_BREAKS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), event)
         head = b""
         if not self.is_streaming:
             self.is_streaming, self.chunked = True, self.clientproto == b"HTTP/1.1"
             # Without the first header, nginx would keep events back.
             headers = {"X-Accel-Buffering": "no", **({"Transfer-Encoding": "chunked"} if self.chunked else {})}
             self.connection.is_last = True
-            head = self.connection.head(200, "text/event-stream", headers) + b"\r\n"
+            head = self.connection.head(200, "text/event-stream; charset=utf-8", headers) + b"\r\n"
         self.connection.send_part(head + (b"%x\r\n%b\r\n" % (len(event), event) if self.chunked else event))
 
 

@@ -12,8 +12,8 @@ from txraft.typed.json.json_schemas import Schemas
 
 _Json = dict[str, Any]
 
-_PROBLEM = "txraft.Problem"
-"""No class of a user gets a name with a dot."""
+_PROBLEM = "txraft-Problem"
+"""No class of a user gets such a name. Generators make `TxraftProblem` of it, as of the old name."""
 
 _OF_COMMANDS = {Kind.ANSWER_NOT_KEPT, Kind.KEY_REUSED, Kind.TOO_MANY_KEYS, Kind.OUTCOME_UNKNOWN, Kind.NOT_ACCEPTABLE}
 
@@ -40,19 +40,28 @@ _PROBLEM_SCHEMA = {
     "required": ["type", "title", "status", "detail"],
 }
 
+# Programs in TypeScript find the type by its name in release 0.4. datamodel-codegen fails at the dot in that name, and
+# skips a schema with this extension. openapi-python-client needs the title to tell the two schemas apart.
+_OLD_PROBLEM = {
+    "txraft.Problem": _PROBLEM_SCHEMA
+    | {"title": "TxraftOldProblem", "x-python-import": {"module": "builtins", "name": "dict"}}
+}
+
 
 def document(about: MachineInfo, methods: Iterable[MethodInfo], has_users: bool) -> _Json:
     """Return the document for these methods. With `has_users`, it asks for a login."""
     schemas = Schemas("#/components/schemas/")
     paths = {f"/call/{method.name}": _operations(method, schemas) for method in methods}
     components = {
-        "schemas": {**schemas.components, _PROBLEM: _PROBLEM_SCHEMA},
+        "schemas": {**schemas.components, _PROBLEM: _PROBLEM_SCHEMA, **_OLD_PROBLEM},
         "responses": {f"Status{kind.status}": _problem_response(kind.status) for kind in Kind},
         **({"securitySchemes": {"user": {"type": "http", "scheme": "basic"}}} if has_users else {}),
     }
     return {
         "openapi": "3.1.0",
         "info": {"title": about.name, "version": str(about.version), **_described(about.doc)},
+        # Relative to the document, so that a proxy may add a prefix to the paths.
+        "servers": [{"url": "."}],
         "paths": paths,
         "components": components,
         **({"security": [{"user": []}]} if has_users else {}),

@@ -42,6 +42,10 @@ _OF_NUMBERS = {
 }
 _HASHABLE = ["null", "boolean", "number", "string"]
 _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: "date-time", kinds.TimeType: "time"}
+_LOOK_AHEAD = re.compile(r"\(\?!(?:[^()]|\([^()]*\))*\)")
+
+_MAX_COUNTED_BYTES = 750
+"""A pattern in Go can count up to 1,000 characters, which are so many bytes in base64."""
 
 
 class Schemas:
@@ -68,10 +72,17 @@ class Schemas:
         return schema if parameter.is_required else schema | _default(parameter.default, parameter.kind)
 
     def in_query(self, parameter: ParameterInfo) -> Schema:
-        """Return OpenAPI's Parameter Object for an argument in a query string. A plain one can't be null there."""
+        """
+        Return OpenAPI's Parameter Object for an argument in a query string.
+
+        Some generators drop a parameter with `content`, so only what needs JSON has that. An array with items in its
+        default needs it: a client sends nothing for an empty array, and the method would get the default.
+        """
         about = {"name": parameter.name, "in": "query", "required": parameter.is_required}
         schema = self.parameter(parameter)
-        if not is_plain(parameter.kind):
+        array = flat_array(parameter.kind)
+        hides_empty = not parameter.is_required and parameter.default and not isinstance(array, kinds.TupleType)
+        if not is_plain(parameter.kind) and (array is None or hides_empty):
             return about | {"content": {"application/json": {"schema": schema}}}
         if others := [each for each in schema.pop("anyOf", ()) if each != {"type": "null"}]:
             schema |= _any_of(others)
@@ -110,10 +121,11 @@ class Schemas:
             schema = self._of(each, True)
             if isinstance(each, kinds.StrType | kinds.AnyType):
                 return {key: value for key, value in schema.items() if key != "type"}
-            if pattern := pattern_of(each):
-                forms.append({"pattern": f"^{pattern}$"})
-            elif isinstance(each, kinds.BoolType | kinds.NoneType) or "enum" in schema:
-                values = schema.get("enum", [True, False] if isinstance(each, kinds.BoolType) else [None])
+            if pattern_of(each):
+                forms.append(_text(each))
+            elif isinstance(each, kinds.BoolType | kinds.NoneType):
+                forms.append({"enum": ["true", "false"] if isinstance(each, kinds.BoolType) else ["null"]})
+            elif isinstance(each, kinds.EnumType | kinds.LiteralType) and (values := choices_of(each)) is not None:
                 forms.append({"enum": [*map(name_of, values)]})
             elif schema == {"type": "integer"}:
                 forms.append({"pattern": "^(?:0|-?[1-9][0-9]*)$"})
@@ -149,6 +161,19 @@ class Schemas:
         return _row([*properties.values()], len(required)) if is_array(kind) else _object(properties, required)
 
 
+def flat_array(kind: kinds.Type) -> Any:
+    """
+    Return the list, set or tuple of a type that a query string can have as `a=1&a=2`. Return None for other types.
+
+    The array may be optional. Its items must be plain, and never null.
+    """
+    members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
+    if len(members) != 1 or not isinstance(array := members[0], kinds.CollectionType | kinds.TupleType):
+        return None
+    items = array.item_types if isinstance(array, kinds.TupleType) else [array.item_type]
+    return array if items and all(is_plain(each) and not fits(None, each) for each in items) else None
+
+
 def _scalar(kind: Any, is_input: bool) -> Schema:
     limits = {key: getattr(kind, name) for name, key in _OF_NUMBERS.items() if getattr(kind, name, None) is not None}
     match kind:
@@ -173,16 +198,29 @@ def _scalar(kind: Any, is_input: bool) -> Schema:
             return {"type": "number", "description": "A duration in seconds.", **limits}
         case kinds.DecimalType() if not is_input:
             return {"type": "string", "description": "A decimal number."}
-    if not (pattern := pattern_of(kind)):
+    if not pattern_of(kind):
         # Such as `msgspec.Raw`.
         return {"not": {}} if is_input else {}
-    schema = {"type": "string", "pattern": f"^{pattern}$"}
+    schema = {"type": "string", **_text(kind)}
     if isinstance(kind, BYTES):
         return schema | {"contentEncoding": "base64"}
     if isinstance(kind, kinds.DecimalType):
         return _any_of([schema, {"type": "number"}])
-    # The formats of times demand an offset.
-    return schema | ({"format": _FORMATS[type(kind)]} if getattr(kind, "tz", True) else {})
+    # The formats of times demand an offset. A generated client may always send one, but must read a result without it.
+    has_offset = getattr(kind, "tz", True)
+    if has_offset is None and isinstance(kind, kinds.DateTimeType):
+        if not is_input:
+            return _any_of([_scalar(kinds.DateTimeType(tz=each), False) for each in (True, False)])
+        has_offset = True
+    return schema | ({"format": _FORMATS[type(kind)]} if has_offset else {})
+
+
+def _text(kind: Any) -> Schema:
+    """Return the rules for a type that is a text in JSON. Go and Rust must be able to compile the pattern."""
+    if isinstance(kind, BYTES) and max(kind.min_length or 0, kind.max_length or 0) > _MAX_COUNTED_BYTES:
+        lengths = {name: -(-count // 3) * 4 for name, count in _size(kind, "Length").items()}
+        return _text(kinds.BytesType()) | lengths
+    return {"pattern": f"^{_LOOK_AHEAD.sub('', pattern_of(kind))}$"}
 
 
 def _default(value: object, kind: kinds.Type) -> Schema:
@@ -192,8 +230,12 @@ def _default(value: object, kind: kinds.Type) -> Schema:
 
 
 def _choices(values: list[Any]) -> Schema:
-    names = {{str: "string", int: "integer"}.get(type(each)) for each in values}
-    return ({"type": names.pop()} if len(names) == 1 and None not in names else {}) | {"enum": values}
+    """A generator makes a class of each `enum`, so its values must have one type."""
+    by_type: dict[str | None, list[Any]] = {}
+    for each in values:
+        by_type.setdefault({str: "string", int: "integer"}.get(type(each)), []).append(each)
+    forms = [({"type": name} if name else {}) | {"enum": each} for name, each in by_type.items()]
+    return _any_of(forms) if forms else {"enum": []}
 
 
 def _any_of(schemas: list[Schema]) -> Schema:
