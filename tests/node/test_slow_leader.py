@@ -47,7 +47,7 @@ def write_for(cluster: Cluster, seconds: float, node: RaftNode, clients: int = 1
 @pytest.mark.parametrize(("size", "clients", "pause_s"), [(3, 1, 0.05), (3, 1, 2.5), (5, 4, 0.05)])
 def test_a_slow_leader_is_replaced_within_ten_seconds_and_no_write_fails(part, size, clients, pause_s):
     cluster, slow_id = led(size)
-    # Several slow commands in a row would delay heartbeats, and cause an ordinary election.
+    # If only the leader is silent for an election timeout, an ordinary election replaces it.
     slow_down(cluster, part, slow_id, apply_s=0.06 if clients == 1 else 0.02)
     slow = cluster.node(slow_id)
     assert write_for(cluster, 10, slow, clients, pause_s) == []

@@ -38,7 +38,7 @@ from txraft.core.role import Role
 
 NEVER_CHANGED = (type, Enum, Membership, RaftSettings)
 ROOT = pathlib.Path(__file__).parents[2]
-EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6)
+EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6, shares=True)
 
 
 def walk(space: Space, seed: int, length: int) -> Iterator[tuple[State, Any]]:

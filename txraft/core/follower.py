@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from txraft.core.candidate import pre_vote, pre_vote_receivers
+from txraft.core.candidate import other_voters, pre_vote, pre_vote_receivers
 from txraft.core.errors import InvalidMessage
 from txraft.core.histories import compare_checksum, compare_terms
 from txraft.core.messages import (
@@ -20,6 +20,7 @@ from txraft.core.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
+from txraft.core.quorum import committed_index
 from txraft.core.role import Role
 
 if TYPE_CHECKING:
@@ -52,6 +53,8 @@ class Follower(Role):
         """The leader's commit index, by its last message. This log may not reach that far."""
         self.silent_voters: tuple[str, ...] = ()
         """The voters that the leader doesn't hear. Only for operators."""
+        self._shared: dict[str, int] = {}
+        """The match indexes that followers have shared in this term, by server id. It includes this server's."""
         self._answered_index = 0
         self._must_answer = False
         self._has_just_answered = False
@@ -62,13 +65,53 @@ class Follower(Role):
         if self.leader_id is None and raft.voted_for and raft.hard_state != raft.durable_state:
             # The vote isn't on a slow disk yet. The candidate can still win with it.
             return
+        if raft.patience.ticks and self.elapsed_ticks + 1 >= raft.settings.min_election_ticks:
+            # This server still counts as hearing its leader, so it also refuses votes.
+            return
         self.elapsed_ticks += 1
+        if self.elapsed_ticks > raft.settings.heartbeat_ticks and self._match_index > raft.commit_index:
+            self.share()
         if self.elapsed_ticks < self.timeout_ticks:
             return
         if self.raft.may_campaign or self._is_needed:
             self.raft.become_pre_candidate()
         else:
             self._ask_who_leads()
+
+    def share(self) -> None:
+        """
+        Tell the other followers what this server has acknowledged, since a heartbeat is overdue.
+
+        The leader may have committed a slow command, and be busy with it. Only running that command tells such a leader
+        from a dead one. So the followers count acknowledgements as the leader would, and apply what a quorum has.
+
+        A client may then see an entry before the leader has committed it. So each answer tells the leader
+        `Raft.shared_index`, and its reads wait for that entry: see `ReadQueue.min_index`.
+        """
+        raft, index = self.raft, self._match_index
+        if self.leader_id not in raft.may_share_under or index <= self._shared.get(raft.server_id, 0):
+            return
+        if raft.log.term(index) != raft.term or not raft.membership.is_voter(raft.server_id):
+            return
+        self._shared[raft.server_id], raft.shared_index = index, max(raft.shared_index, index)
+        for server_id in other_voters(raft):
+            if server_id != self.leader_id:
+                raft.send(server_id, AppendEntriesResponse(raft.term, 0, index))
+        self._commit_shared()
+
+    def on_append_entries_response(self, sender: str, message: AppendEntriesResponse) -> None:
+        """Count what another follower has shared. Share, too, before a slow command can stop this server."""
+        if self.leader_id is not None and self.raft.membership.is_voter(sender):
+            self._shared[sender] = max(self._shared.get(sender, 0), message.match_index)
+            self.share()
+            self._commit_shared()
+
+    def _commit_shared(self) -> None:
+        """Commit by the leader's rule: what a quorum has acknowledged in this term, if it is of this term."""
+        raft = self.raft
+        index = min(committed_index(raft.membership, lambda voter: self._shared.get(voter, 0)), self.proved_index)
+        if raft.log.term(index) == raft.term:
+            raft.commit_to(index)
 
     @property
     def _is_needed(self) -> bool:
@@ -124,6 +167,8 @@ class Follower(Role):
         self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
         self.elapsed_ticks = 0
         self.is_left = False
+        if raft.patience.ticks:
+            raft.patience.heard()
         raft.has_news = True
         self._note_round(message.round)
         compare_terms(raft, message)
@@ -178,6 +223,7 @@ class Follower(Role):
             lacks_room=not raft.has_room,
             readiness=raft.readiness,
             priority=raft.priority,
+            shared_index=raft.shared_index,
         )
         raft.send(leader_id, answer)
 
@@ -202,6 +248,7 @@ class Follower(Role):
             apply_ns=raft.apply_ns,
             readiness=raft.readiness,
             priority=raft.priority,
+            shared_index=raft.shared_index,
         )
         raft.send(self.leader_id, answer)
 
@@ -211,6 +258,6 @@ class Follower(Role):
         RequestVote: Role.on_request_vote,
         RequestVoteResponse: Role.ignore,
         AppendEntries: on_append_entries,
-        AppendEntriesResponse: Role.ignore,
+        AppendEntriesResponse: on_append_entries_response,
         TimeoutNow: on_timeout_now,
     }

@@ -104,6 +104,8 @@ class Leader(Role):
 
     def membership_changed(self) -> None:
         """Handle that another membership is in force."""
+        # Followers that missed two changes have a quorum that needn't meet ours. What they share is committed by now.
+        self.reads.min_index = max(self.reads.min_index, self.raft.commit_index)
         self.reconfiguration.membership_changed(self.progress)
 
     def is_silent(self, server_id: str) -> bool:
@@ -169,7 +171,9 @@ class Leader(Role):
             is_stalled = progress.stalled_ticks >= self.raft.settings.stalled_disk_ticks
             heard[server_id] = progress.is_active and not is_stalled
             progress.is_active = False
-        if vote_result(self.raft.membership, heard) is not VoteResult.WON:
+        if vote_result(self.raft.membership, heard) is VoteResult.WON:
+            self.raft.patience.heard(within_ticks=self.raft.settings.max_election_ticks)
+        elif not self.raft.patience.ticks:
             self.step_down()
 
     def step_down(self) -> None:
@@ -220,6 +224,8 @@ class Leader(Role):
             return
         if message.match_index > self.raft.log.last_index or message.round > self.reads.round:
             raise InvalidMessage(f"{sender} acknowledges what this leader never sent: {message}")
+        if message.shared_index > self.reads.min_index:
+            self.reads.min_index = min(message.shared_index, self.raft.log.last_index)
         progress.heard(message.round)
         progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
         progress.readiness = message.readiness

@@ -145,7 +145,9 @@ class AppendEntriesResponse:
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
     `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
-    `apply_ns`, `readiness` and `priority` are those of the follower's `Raft`.
+    `apply_ns`, `readiness`, `priority` and `shared_index` are those of the follower's `Raft`.
+
+    A follower whose leader is silent sends this to the other followers, too. See `Follower.share`.
     """
 
     term: int
@@ -159,6 +161,7 @@ class AppendEntriesResponse:
     apply_ns: int = 0
     readiness: int = 0
     priority: int = 0
+    shared_index: int = 0
 
 
 @dataclass(slots=True)

@@ -26,6 +26,7 @@ from txraft.core.messages import (
     RequestVote,
     RequestVoteResponse,
 )
+from txraft.core.patience import Patience
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
 
@@ -153,6 +154,10 @@ class Raft:
     """See `set_readiness`."""
     priority = 0
     """Set by the owner: this server's claim to lead. The leader is told. Elections don't look at it."""
+    may_share_under: tuple[str, ...] = ()
+    """Set by the owner: the peers that know `shared_index`. Only their followers share acknowledgements."""
+    shared_index = 0
+    """The highest index that this server may have acknowledged to other followers in this term. See `Follower.share`."""
     ordered_term = 0
     """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
 
@@ -214,6 +219,7 @@ class Raft:
         self._term_limit, self._limit_ticks = 0, 0
         self.leaderless_ticks = 0
         """Ticks since this server last heard a leader, or heard of one."""
+        self.patience = Patience(settings.heartbeat_ticks, settings.max_election_ticks)
         self.pre_vote_round = 0
         self.last_election: PreCandidate | Candidate | None = None
         """The previous campaign since this server last knew a leader. Only for operators, and to find a leader."""
@@ -376,12 +382,26 @@ class Raft:
         """The state machine has been restored from the snapshot that this server started with."""
         self.is_restored = True
 
+    def restarted(self) -> None:
+        """Say that this server has run before. It doesn't remember what it has shared, so it assumes the most."""
+        if self.log.last_term == self.term:
+            self.shared_index = self.log.last_index
+
+    def was_busy(self, ticks: int) -> None:
+        """Say that applying entries has just kept this server from all other work for this long. See `Patience`."""
+        if self.role.leader_id is not None:
+            self.patience.begin(ticks)
+        if isinstance(self.role, Leader):
+            self.role.send_heartbeat()
+
     def tick(self) -> None:
         """One tick has passed; a long pause is one tick, too. If `has_news` is false now, there is nothing to do."""
         if self._limit_ticks:
             self._limit_ticks -= 1
         if self.write_age_ticks is not None:
             self.write_age_ticks += 1
+        if self.patience.ticks:
+            self.patience.tick()
         self.role.tick()
         self.leaderless_ticks = 0 if self.hears_leader() else self.leaderless_ticks + 1
 
@@ -714,7 +734,7 @@ class Raft:
         """Follow `leader_id` in `term`; None if the leader isn't known yet. In a new term, forget the vote."""
         assert term >= self.term, (term, self.term)
         if term > self.term:
-            self.term, self.voted_for = term, None
+            self.term, self.voted_for, self.shared_index = term, None, 0
             self._waiting.clear()
         self._become(Follower(self, leader_id))
 
@@ -727,7 +747,7 @@ class Raft:
 
     def become_candidate(self, told_by_leader: bool = False) -> None:
         """Campaign in a new term. `told_by_leader`: the leader transfers its leadership to this server."""
-        self.term, self.voted_for = self.term + 1, self.server_id
+        self.term, self.voted_for, self.shared_index = self.term + 1, self.server_id, 0
         self._waiting.clear()
         self._become(Candidate(self, told_by_leader))
 
@@ -740,7 +760,7 @@ class Raft:
             self.dropped_reads += self.role.reads.drop()
         if isinstance(self.role, PreCandidate | Candidate):
             self.last_election = self.role
-        self.role = role
+        self.role, self.patience.ticks = role, 0
         self.has_news = True
         if isinstance(role, PreCandidate | Candidate | Leader):
             role.begin()

@@ -15,13 +15,20 @@ class ReadQueue:
     numbered within a term, so that an old answer never confirms a newer read.
     """
 
-    __slots__ = ("read_index", "round", "under_way", "waiting")
+    __slots__ = ("min_index", "read_index", "round", "under_way", "waiting")
 
     def __init__(self) -> None:
         self.round = 0
         """The number of the newest round, which every AppendEntries carries. 0 before the first round."""
         self.read_index = 0
         """The commit index when `round` began."""
+        self.min_index = 0
+        """
+        No read is answered from an earlier state than this, since followers may have applied this entry on their own.
+
+        They do so when a quorum of them has shared it (`Follower.share`). One of these servers is in the quorum that
+        confirms a later read, and its answer names the entry. Mostly the leader has committed it long before.
+        """
         self.waiting: list[int] = []
         """The ids of the reads that wait for the next round."""
         self.under_way: list[int] = []
@@ -52,7 +59,8 @@ class ReadQueue:
         if round_ < self.round or not self.under_way:
             return []
         reads, self.under_way = self.under_way, []
-        return [(read_id, self.read_index) for read_id in reads]
+        index = self.read_index if self.read_index >= self.min_index else self.min_index
+        return [(read_id, index) for read_id in reads]
 
     def drop(self) -> list[int]:
         """Forget all reads that aren't confirmed, since this server stops leading. Return their ids."""

@@ -461,6 +461,9 @@ class SlowLeader:
         """:param is_current: whether this server applies the same commands as the leader at about the same time."""
         self.wants_probe = self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
+        if raft.patience.ticks > raft.settings.max_election_ticks:
+            # The followers may still be in the same slow command. If they are much quicker, they elect another leader.
+            self.count_anew()
         if not is_current and (self._leader is None or self._server.is_replaying):
             # The time for old commands says nothing about the present ones.
             self._applier.take_measurements()

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from txraft.core.candidate import named_servers
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.membership import Contact
 from txraft.core.raft import Raft
 from txraft.seams import ITransport
@@ -51,7 +52,9 @@ class Links:
 
     def introduce(self, raft: Raft) -> None:
         """Tell the core what the handshakes have said."""
-        raft.introduce({server_id: peer.incarnation for server_id, peer in self._transport.identities().items()})
+        peers = self._transport.identities()
+        raft.introduce({server_id: peer.incarnation for server_id, peer in peers.items()})
+        raft.may_share_under = tuple(server_id for server_id, peer in peers.items() if peer.level >= Level.V0_5)
         self._met(raft)
 
 

@@ -12,7 +12,7 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
-from txraft.node.settings import NodeSettings
+from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
 
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
@@ -88,6 +88,12 @@ class LocalServer:
         if not self.is_flush_armed and self.raft is not None:
             self.is_flush_armed = True
             self.clock.callLater(0, self._armed_flush)
+
+    def note_commands(self, raft: Raft, began: float) -> None:
+        """This server has applied entries since this time, and used up its slice. See `txraft.core.patience`."""
+        ticks = int((self.clock.seconds() - began) / self.settings.tick_s)
+        if ticks >= TICKS_PER_HEARTBEAT // 2:
+            raft.was_busy(ticks)
 
     def note_queries(self, began: float) -> None:
         """

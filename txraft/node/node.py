@@ -838,9 +838,12 @@ class RaftNode(Service):
         if self.deployments.is_leaving and self.deployments.holds_state:
             return
         seconds, reads = self._clock.seconds, self._reads
-        deadline = seconds() + self.settings.apply_slice_ms / 1000
+        began = seconds()
+        deadline = began + self.settings.apply_slice_ms / 1000
         if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
             self.applier.apply_until(raft, self._apply_index, deadline)
+            if self.applier.is_paused:
+                self._server.note_commands(raft, began)
         if reads.confirmed:
             began = seconds()
             reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)

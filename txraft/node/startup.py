@@ -54,7 +54,7 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
             "is older than the log. Restore that file, or move the data directory away and add this server to the "
             "cluster again"
         )
-    return Raft(
+    raft = Raft(
         settings.server_id,
         core,
         rng,
@@ -64,3 +64,5 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
         incarnation=recovered.identity.incarnation,
         is_restored=snapshot is None,
     )
+    raft.restarted()
+    return raft

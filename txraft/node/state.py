@@ -357,6 +357,7 @@ class Applier:
 
     It learns how fast the state is, and so how many entries fit into a slice.
 
+    :ivar is_paused: whether the slice of this turn is over.
     :ivar watch: marks the entries of the replay after a start. None: there is none, or it is over.
     """
 
@@ -378,7 +379,7 @@ class Applier:
         self._clock = clock
         self._slice_s = slice_s
         self._chunk = FIRST_CHUNK
-        self._is_paused = False
+        self.is_paused = False
         self.command_count = 0
         """How many commands were applied since `take_measurements`."""
         self._busy_s = 0.0
@@ -403,7 +404,7 @@ class Applier:
         def is_late() -> bool:
             return seconds_now() >= deadline
 
-        while raft.applied_index < index and not self._is_paused:
+        while raft.applied_index < index and not self.is_paused:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
             if self.watch is not None:
                 stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)
@@ -422,12 +423,12 @@ class Applier:
                 # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
                 self._proposals.answer(run, results)
                 if is_cut or must_stop or is_late():
-                    self._is_paused = True
+                    self.is_paused = True
                     self._clock.callLater(0, self._resume)
                     return
 
     def _resume(self) -> None:
-        self._is_paused = False
+        self.is_paused = False
 
     def _apply(self, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
         watch = self.watch

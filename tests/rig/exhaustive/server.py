@@ -32,6 +32,7 @@ class Kind(Enum):
 
     TIMEOUT = "election timeout"
     SILENCE = "has not heard its leader for the shortest election timeout"
+    OVERDUE = "misses a heartbeat"
     HEARTBEAT = "heartbeat is due"
     RETRY = "retry is due"
     WRITTEN = "write is durable"
@@ -163,6 +164,10 @@ class Servers:
     def _hear_nothing(self, place: Place, _: int) -> None:
         _set_elapsed(place.raft, SETTINGS.min_election_ticks)
 
+    def _miss_heartbeat(self, place: Place, _: int) -> None:
+        _set_elapsed(place.raft, SETTINGS.heartbeat_ticks)
+        place.raft.tick()
+
     def _heartbeat(self, place: Place, _: int) -> None:
         place.raft.leader()._heartbeat_elapsed_ticks = SETTINGS.heartbeat_ticks - 1
         place.raft.tick()
@@ -201,6 +206,7 @@ class Servers:
     def _restarted(self, server_id: str, hard_state: HardState, runs: list[EntryRun]) -> Raft:
         recovered = Recovered(Identity("searched", server_id, 0), hard_state, runs)
         raft = raft_from_disk(NodeSettings(server_id=server_id), SETTINGS, TIMEOUTS, recovered)
+        raft.may_share_under = tuple(sorted(self.bounds.server_ids)) if self.bounds.shares else ()
         if not runs:
             raft.bootstrap(Membership("searched", tuple(sorted(self.bounds.server_ids))))
         return raft
@@ -235,13 +241,14 @@ def _own_inputs(raft: Raft, bounds: Bounds) -> list[Kind]:
     if not isinstance(role, Follower):
         kinds.append(Kind.RETRY)
     elif raft.hears_leader():
-        kinds.append(Kind.SILENCE)
+        kinds += [Kind.SILENCE, Kind.OVERDUE] if bounds.shares else [Kind.SILENCE]
     return kinds
 
 
 _INPUTS: dict[Kind, Callable[[Servers, Place, int], None]] = {
     Kind.TIMEOUT: Servers._time_out,
     Kind.SILENCE: Servers._hear_nothing,
+    Kind.OVERDUE: Servers._miss_heartbeat,
     Kind.HEARTBEAT: Servers._heartbeat,
     Kind.RETRY: Servers._retry,
     Kind.WRITTEN: Servers._written,

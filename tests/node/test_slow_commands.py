@@ -1,0 +1,122 @@
+"""A command that takes seconds on each server costs no election, and a dead leader is still replaced."""
+
+from __future__ import annotations
+
+import pytest
+
+from txraft.testing.world.cluster import Cluster
+
+SLOW = b"slow"
+FAILOVER_S = 0.7
+"""Two election timeouts, since the first election may end in a split vote."""
+
+
+def led(size: int = 3, seed: int = 1) -> tuple[Cluster, str, list[str]]:
+    cluster = Cluster(seed=seed, size=size)
+    cluster.start()
+    cluster.elect()
+    cluster.run(1)
+    leader_id = cluster.elect().settings.server_id
+    return cluster, leader_id, [server_id for server_id in cluster.ids if server_id != leader_id]
+
+
+def slow_down(cluster: Cluster, **seconds: float) -> None:
+    """Let each server need its own time for the command `SLOW`."""
+    for server_id, server in cluster.servers.items():
+
+        def apply(first_index, commands, time_ms, server=server, quick=server.machine.apply, s=seconds[server_id]):
+            server.be_busy(s * commands.count(SLOW))
+            return quick(first_index, commands, time_ms)
+
+        server.machine.apply = apply
+
+
+def propose(cluster: Cluster, server_id: str, command: bytes) -> list:
+    outcomes = []
+    cluster.node(server_id).propose(command).addBoth(outcomes.append)
+    return outcomes
+
+
+def terms(cluster: Cluster) -> set[int]:
+    return {node.raft.term for node in cluster.running()}
+
+
+def require_no_election(cluster: Cluster, leader_id: str, seconds: float) -> None:
+    term = cluster.node(leader_id).raft.term
+    cluster.run(seconds)
+    assert (terms(cluster), cluster.leader_count) == ({term}, 1)
+    assert cluster.leader() is cluster.node(leader_id)
+    assert len({node.raft.applied_index for node in cluster.running()}) == 1
+
+
+@pytest.mark.parametrize(("leader_s", "follower_s"), [(0.2, 0.2), (3, 3), (2, 5), (5, 2)])
+@pytest.mark.parametrize("is_forwarded", [False, True])
+@pytest.mark.parametrize("size", [3, 5])
+def test_a_slow_command_leaves_the_leader_in_place(size, is_forwarded, leader_s, follower_s):
+    cluster, leader_id, followers = led(size, seed=size + int(follower_s))
+    slow_down(cluster, **{leader_id: leader_s}, **dict.fromkeys(followers, follower_s))
+    outcomes = propose(cluster, followers[0] if is_forwarded else leader_id, SLOW)
+    require_no_election(cluster, leader_id, 2 * (leader_s + follower_s) + 1)
+    assert len(outcomes) == 1
+    assert not hasattr(outcomes[0], "check")
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_a_slow_command_leaves_the_leader_in_place_while_a_server_is_down(size):
+    cluster, leader_id, followers = led(size)
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 2.0))
+    cluster.crash(followers[0])
+    propose(cluster, leader_id, SLOW)
+    require_no_election(cluster, leader_id, 6)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_slow_commands_among_quick_ones_from_all_servers_cost_no_election(seed):
+    cluster, leader_id, _ = led(seed=seed)
+    slow_down(cluster, **{server_id: cluster.rng.uniform(0.8, 1.2) for server_id in cluster.ids})
+    for number in range(120):
+        server_id, command = cluster.rng.choice(cluster.ids), SLOW if number % 20 == 7 else b"quick"
+        clock = cluster.servers[server_id].clock
+        clock.callLater(cluster.rng.uniform(0, 8), propose, cluster, server_id, command)
+    require_no_election(cluster, leader_id, 20)
+
+
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+@pytest.mark.parametrize("seed", range(3))
+def test_after_a_slow_command_a_leader_is_replaced_as_quickly_as_ever(seed, fault):
+    cluster, leader_id, followers = led(seed=seed)
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 3.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(3.5)
+    propose(cluster, leader_id, b"quick")
+    cluster.run(0.001)
+    getattr(cluster, fault)(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, FAILOVER_S)
+
+
+def test_a_leader_that_dies_in_a_slow_command_is_replaced_after_three_times_its_duration():
+    cluster, leader_id, _ = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 2.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(1)
+    cluster.crash(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, 3 * 2.0 - 1 + FAILOVER_S)
+
+
+def test_followers_wait_at_most_30_seconds_after_a_slow_command():
+    cluster, leader_id, _ = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 100.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(1)
+    cluster.crash(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, 100 - 1 + 30 + FAILOVER_S)
+
+
+def test_a_leader_that_loses_its_followers_soon_after_a_slow_command_steps_down_as_ever():
+    cluster, leader_id, followers = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 5.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(6)
+    for server_id in followers:
+        cluster.crash(server_id)
+    assert cluster.run_until(lambda: cluster.node(leader_id).raft.leader_id is None, FAILOVER_S)
