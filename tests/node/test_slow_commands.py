@@ -84,7 +84,7 @@ def test_slow_commands_among_quick_ones_from_all_servers_cost_no_election(seed):
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 @pytest.mark.parametrize("seed", range(3))
 def test_after_a_slow_command_a_leader_is_replaced_as_quickly_as_ever(seed, fault):
-    cluster, leader_id, followers = led(seed=seed)
+    cluster, leader_id, _ = led(seed=seed)
     slow_down(cluster, **dict.fromkeys(cluster.ids, 3.0))
     propose(cluster, leader_id, SLOW)
     cluster.run(3.5)

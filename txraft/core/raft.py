@@ -157,7 +157,7 @@ class Raft:
     may_share_under: tuple[str, ...] = ()
     """Set by the owner: the peers that know `shared_index`. Only their followers share acknowledgements."""
     shared_index = 0
-    """The highest index that this server may have acknowledged to other followers in this term. See `Follower.share`."""
+    """The highest index that this server may have shared with other followers in this term. See `Follower.share`."""
     ordered_term = 0
     """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
 
