@@ -11,6 +11,7 @@ import datetime as dt
 import decimal
 import enum
 import functools
+from collections import deque
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
@@ -18,8 +19,7 @@ from typing import Any
 import msgspec
 
 from txraft.typed.json.description import MethodInfo
-from txraft.typed.json.json_values import to_json
-from txraft.typed.values.records import RECORD, family_of
+from txraft.typed.json.json_values import is_scalar, to_json
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
@@ -58,18 +58,18 @@ def _canonical(value: Any) -> Any:
         return _canonical(value.value)
     if isinstance(value, int | float | Decimal):
         return _number(Decimal(value))
-    if isinstance(value, list | tuple):
+    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
+        return {"instant": to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
+    if is_scalar(value):
+        return {"other": to_json(value)}
+    if isinstance(value, list | tuple | deque):
         return [*map(_canonical, value)]
     if isinstance(value, set | frozenset):
         return {"set": [*map(msgspec.Raw, sorted(map(identity, value)))]}
     if isinstance(value, Mapping):
         pairs = (_encode([_canonical(key), _canonical(item)]) for key, item in value.items())
         return {"dict": [*map(msgspec.Raw, sorted(pairs))]}
-    if family_of(kind) == RECORD:
-        return {"record": _fields(value)}
-    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
-        return {"instant": to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
-    return {"other": to_json(value)}
+    return {"record": _fields(value)}
 
 
 def _number(number: Decimal) -> object:
