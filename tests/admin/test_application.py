@@ -155,7 +155,8 @@ def test_mistakes_are_named_and_change_nothing(site):
     assert (status, err.startswith("balance raised KeyError: 'bob'."), "test_application.py:" in err) == (1, True, True)
     assert "Nothing was changed." in err
     assert "before the exception stays" in site.raftctl("call mails.renew 1 1 -1")[2]
-    assert json.loads(site.raftctl("call balance bob --json")[1])["error"]["exception"] == "KeyError"
+    error = json.loads(site.raftctl("call balance bob --json")[1])["error"]
+    assert (error["exception"], error["attributes_json"]) == ("KeyError", "{}")
 
 
 def test_methods_are_listed_with_signatures_and_docstrings(site):

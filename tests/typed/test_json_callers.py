@@ -245,6 +245,7 @@ ATTRIBUTES = {str(number): value for number, value in enumerate(SENT + LEFT_OUT)
 def attributes(case, length=0):
     with pytest.raises(MethodRaised) as caught:
         run(started(Failing), "fail", {"case": case, "length": length})
+    assert json.loads(caught.value.attributes_json()) == caught.value.attributes
     return dumps(caught.value.attributes)
 
 

@@ -415,6 +415,7 @@ class Failure(TypedDict):
     exception: NotRequired[Annotated[str, about("raised: the name of the exception's class")]]
     text: NotRequired[Annotated[str, about("raised: the exception's text")]]
     notes: NotRequired[Annotated[list[str], about("raised: its notes, and the lines that raised it")]]
+    attributes_json: NotRequired[Annotated[str, about("raised: its attributes, as a JSON object in a text")]]
     allowed: NotRequired[Annotated[list[str], about("method_not_allowed: the methods that this path supports")]]
 
 

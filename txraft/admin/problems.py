@@ -33,8 +33,11 @@ class NotTyped(BadRequest):
 class Raised(TxraftError):
     """A command or query has run, and raised an `exception` with a `text`. `notes` name the lines that raised it."""
 
-    def __init__(self, message: str, exception: str, text: str, notes: list[str], may_have_changed: bool) -> None:
+    def __init__(
+        self, message: str, exception: str, text: str, notes: list[str], may_have_changed: bool, attributes: str = "{}"
+    ) -> None:
         super().__init__(message)
+        self.attributes_json = attributes
         self.exception, self.text, self.notes, self.may_have_changed = exception, text, notes, may_have_changed
 
 
@@ -190,7 +193,7 @@ KINDS: dict[type[BaseException], Kind] = {
         422,
         "ERROR",
         "What the command has changed before the exception stays.",
-        ("exception", "text", "notes"),
+        ("exception", "text", "notes", "attributes_json"),
     ),
     NotShown: Kind("not_shown", 500, "ERROR", "If this was a command, it has run; don't repeat it."),
     Unauthorized: Kind(

@@ -195,7 +195,8 @@ class Application:
         except MethodRaised as error:
             # A machine with a `Database` undoes the command.
             stays = method.is_command and getattr(self._machine, "transactions", None) is None
-            raise Raised(f"{method.name} raised {error}", error.name, error.message, error.notes, stays) from None
+            message, attributes = f"{method.name} raised {error}", error.attributes_json()
+            raise Raised(message, error.name, error.message, error.notes, stays, attributes) from None
         except (WrongResult, ChildFailed) as error:
             raise NotShown(f"the method {method.name} has run, but its result can't be shown: {error}") from None
         except UpgradePending as error:

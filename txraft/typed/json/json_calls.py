@@ -60,6 +60,10 @@ class MethodRaised(Exception):
         super().__init__(f"{name}: {message}" if message else name)
         self.name, self.message, self.attributes, self.notes = name, message, attributes, notes
 
+    def attributes_json(self) -> str:
+        """Return `attributes` as a JSON object."""
+        return readable(dumps(self.attributes))
+
 
 class WrongResult(Exception):
     """The command or query has run, but its result doesn't have the annotated type. That is a bug in the class."""
