@@ -11,6 +11,7 @@ from twisted.internet.protocol import Factory, Protocol
 
 from tests.support.memory_links import log_lines
 from txraft.net.open_files import LimitedFactory, Peers
+from txraft.server.full_ports import FullPorts
 
 
 def test_clients_are_refused_first_and_other_servers_last(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,3 +34,18 @@ def test_clients_are_refused_first_and_other_servers_last(monkeypatch: pytest.Mo
         "refusing new operators",
         "refusing new servers",
     ]
+
+
+def test_the_verdict_gets_a_reason_exactly_when_the_next_client_would_be_refused(monkeypatch) -> None:
+    """The descriptor of a refused connection is free again, but doesn't suffice for the next one."""
+    port, seen = LimitedFactory(Factory.forProtocol(Protocol), Peers.CLIENTS), set()
+    with open(os.devnull) as file:
+        lowest = file.fileno()
+    for limit in range(lowest + 1, 2 * lowest + 200):
+        monkeypatch.setattr(resource, "getrlimit", lambda _, limit=limit: (limit, limit))
+        codes = [reason.code for reason in FullPorts([]).reasons()]
+        with open(os.devnull):
+            is_refused = port.buildProtocol(None) is None
+        assert codes == ["open_files"] * is_refused
+        seen.add(is_refused)
+    assert seen == {True, False}

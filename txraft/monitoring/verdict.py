@@ -41,7 +41,8 @@ _ADVICE = {
     "lagging": "Look at the disk, the processor and the network of that server.",
     "link_down": "Check the network and the firewall between these servers.",
     "learner_down": "Start it again, or take it out with `raftctl remove`.",
-    "timer_failed": "Correct the state with a command, or deploy corrected code. The leader's log has any exception.",
+    "timer_failed": "It fails on all servers. Correct the state with a command, or deploy corrected code. The log has "
+    "the text of an exception.",
     "leader_changes": "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf.",
 }
 """What to do, for the codes whose sentences don't say so."""

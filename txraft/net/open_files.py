@@ -65,7 +65,7 @@ class LimitedFactory(WrappingFactory):
         return str(getattr(self.wrappedFactory, "logPrefix", lambda: type(self.wrappedFactory).__name__)())
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
-        if has_descriptor_for(self._peers):
+        if _leaves_enough(self._peers):
             return self.wrappedFactory.buildProtocol(addr)
         if not self._has_warned:
             self._has_warned = True
@@ -85,8 +85,17 @@ def open_files_limit() -> int:
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
-def has_descriptor_for(peers: Peers) -> bool:
-    """Return whether the ports for these peers accept a new connection now."""
+def would_accept(peers: Peers) -> bool:
+    """Return whether the ports for these peers would accept a new connection now."""
+    try:
+        # This stands for the connection, which has its descriptor before a port decides.
+        with open(os.devnull, "rb", buffering=0):
+            return _leaves_enough(peers)
+    except OSError:
+        return False
+
+
+def _leaves_enough(peers: Peers) -> bool:
     limit = open_files_limit()
     return limit == resource.RLIM_INFINITY or _lowest_free(limit) < limit - _kept(peers, limit)
 

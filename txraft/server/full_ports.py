@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from txraft.admin.connections import PortService
-from txraft.net.open_files import Peers, has_descriptor_for, open_files_limit
+from txraft.net.open_files import Peers, open_files_limit, would_accept
 from txraft.node.diagnosis.reason import Reason
 from txraft.util.refusals import Refusals
 
@@ -26,7 +26,7 @@ class FullPorts:
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`."""
         # The ports aren't asked: if a program that embeds the server has used all descriptors, they see no connection.
-        if is_full := not has_descriptor_for(Peers.CLIENTS):
+        if is_full := not would_accept(Peers.CLIENTS):
             self._no_descriptor.note()
         if self._no_descriptor.go_on(is_full):
             sentence = (
