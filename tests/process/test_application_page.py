@@ -282,3 +282,56 @@ def test_an_operator_browses_the_tables(tmp_path, stack):
     browser.execute_script("location.hash = 'tables?path=endless&sort=n'")
     browser.shows("#tables-view", "takes longer than a query may")
     assert_is_sound(browser)
+
+
+WITH_PARTS = """
+from txraft import Machine, command
+from txraft.parts import Database, Jobs, Locks, Schedule
+
+class Mails(Jobs):
+    sent: int = 7
+
+class Office(Machine):
+    doors: Locks
+
+class Shop(Machine):
+    mails: Mails
+    plan: Schedule
+    office: Office
+    db: Database = Database("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+
+    @command
+    def order(self) -> None:
+        self.mails.put("hello")
+"""
+
+
+@pytest.mark.soak
+def test_the_state_leads_from_txrafts_parts_to_their_views(tmp_path, stack):
+    def follow(text, place, shown):
+        browser.shows("#state-view", text)
+        browser.find_element("link text", text).click()
+        browser.shows(place, shown)
+
+    browser, server = stack.enter_context(chromium(tmp_path / "profile")), start(tmp_path, stack, WITH_PARTS)
+    browser.open(server, "/application")
+    run(browser, "order")
+    browser.shows(f"{row('order')} .json", "null")
+    for steps in (
+        [("See its queues on the dashboard", "#queues", "1 (all due)")],
+        [("See its schedules on the dashboard", "#schedules", "Nothing is scheduled")],
+        [("See its rows under Tables", "#tables-view", "orders")],
+        [("See its parts", "#state-view", "doors"), ("See its locks on the dashboard", "#locks", "No lock")],
+        [("mails", "#state-view", "sent\n\tint\t\n7")],
+    ):
+        browser.open(server, "/application#state")
+        browser.shows("#state-view", "See its parts")
+        assert "_" not in browser.text("#state-view .content")
+        for step in steps:
+            follow(*step)
+    assert "_queues" not in browser.text("#state-view .content")
+    browser.find("#state-view summary").click()
+    browser.shows("#state-view", "_queues")
+    assert_is_sound(browser)
+    browser.open(server)
+    browser.shows("#charts figure:nth-child(2) .top", " ms")

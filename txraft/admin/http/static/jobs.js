@@ -96,6 +96,9 @@ function makeSection(id, { title, columns }) {
 
 byId("parts").append(...Object.entries(TABLES).map(([id, table]) => makeSection(id, table)));
 
+// The page "Application" leads to a table. The browser can't scroll there, since the table is hidden at first.
+let wanted = location.hash.slice(1);
+
 /** Show an answer of /v1/jobs. Return whether the machine has any such part. */
 export function showJobs(answer) {
   const kinds = Object.values(answer.parts);
@@ -108,6 +111,8 @@ export function showJobs(answer) {
     section.querySelector(".title .quiet").textContent = rows.length ? cut : empty;
     fill(section.querySelector("table"), rows.map((row) => [row.part || "–", ...cells(row)]));
   }
+  if (Object.hasOwn(TABLES, wanted)) byId(wanted).scrollIntoView();
+  wanted = "";
   return kinds.length > 0;
 }
 

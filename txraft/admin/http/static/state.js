@@ -3,6 +3,7 @@
 import { Browser, PAGE, addressOf, tableOf } from "./browser.js";
 import { ask, byId, count, make, number, urlOf } from "./common.js";
 import { MAX_SHOWN, showJson } from "./json.js";
+import { databasePath } from "./tables.js";
 
 /** A longer preview may not fit into its row, so its key is a link. */
 const SHORT = 40;
@@ -14,22 +15,58 @@ export const showState = (query, about) => browser.show(query, about.name);
 
 const isCut = (item) => item.preview.endsWith("...");
 
-const rowOfDatabase = ({ key, type }) => [make("a", { href: "#tables" }, key), type, "Its rows are under Tables."];
+/** The fields of txraft's own parts tell a user little. So each kind of part leads to the view that explains it. */
+const VIEWS = {
+  jobs: ["/#queues", "See its queues on the dashboard"],
+  locks: ["/#locks", "See its locks on the dashboard"],
+  schedule: ["/#schedules", "See its schedules on the dashboard"],
+  database: ["#tables", "See its rows under Tables"],
+};
+
+const leadTo = (kind) => make("a", { href: VIEWS[kind][0] }, VIEWS[kind][1]);
+
+/** The last answer of /v1/jobs. It stands in if the next one is late. */
+let jobs = { parts: {} };
+
+/** Return the kind of each of txraft's parts, also of a user's subclass, by path. */
+async function partsNow() {
+  jobs = await ask("/v1/jobs?count=1").catch(() => jobs);
+  const kinds = new Map(Object.entries(jobs.parts));
+  return databasePath() === null ? kinds : kinds.set(databasePath(), "database");
+}
+
+function rowOf(item, path, parts) {
+  const href = addressOf("state", [...path, item.key]), name = [...path, item.key].join(".");
+  if (parts.has(name)) return [make("a", { href }, item.key), item.type, leadTo(parts.get(name))];
+  const hasParts = [...parts.keys()].some((each) => each.startsWith(`${name}.`));
+  return [
+    make(item.size || item.preview.length > SHORT ? "a" : "span", { href }, item.key || '""'),
+    item.size === null ? item.type : `${item.type} · ${count(item.size, "item")}`,
+    hasParts ? make("a", { href }, "See its parts") : make("code", {}, item.preview),
+  ];
+}
+
+/** Return the page of one of txraft's parts. It shows what a subclass has added, and the private fields on request. */
+function pageOfPart(kind, items, tableWith) {
+  const own = items.filter(({ key }) => !key.startsWith("_")), hidden = items.filter(({ key }) => key.startsWith("_"));
+  return make("div", { className: "of-part" },
+    make("p", {}, leadTo(kind)),
+    own.length ? tableWith(own) : "",
+    hidden.length ? make("details", {}, make("summary", {}, "Private fields"), tableWith(hidden)) : "",
+  );
+}
 
 async function load({ path, offset }, signal) {
-  const page = await ask("/v1/state/page", { path, offset, count: PAGE }, signal);
+  const [page, parts] = await Promise.all([ask("/v1/state/page", { path, offset, count: PAGE }, signal), partsNow()]);
   jump.hidden = !(page.size > PAGE);
   if (page.size === null) {
     const json = isCut(page) ? await beginningOf(path, signal) : page.preview;
     return { content: showJson(json, "`raftctl show` prints all of it."), total: null, note: page.type };
   }
-  const rows = page.items.map((item) => item.type === "Database" && item.size === 0 ? rowOfDatabase(item) : [
-    make(item.size || item.preview.length > SHORT ? "a" : "span", { href: addressOf("state", [...path, item.key]) }, item.key || '""'),
-    item.size === null ? item.type : `${item.type} · ${count(item.size, "item")}`,
-    make("code", {}, item.preview),
-  ]);
-  const content = tableOf(["Key", "Type", "Value"], rows, "items");
-  return { content, shown: rows.length, total: page.size, note: `as of entry ${number(page.index)}` };
+  const tableWith = (items) => tableOf(["Key", "Type", "Value"], items.map((item) => rowOf(item, path, parts)), "items");
+  const kind = parts.get(path.join("."));
+  const content = kind ? pageOfPart(kind, page.items, tableWith) : tableWith(page.items);
+  return { content, shown: page.items.length, total: page.size, note: `as of entry ${number(page.index)}` };
 }
 
 /** Return a little more than can be shown of a value's JSON. The value may be huge. */

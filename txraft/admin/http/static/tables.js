@@ -15,6 +15,9 @@ let known = null;
 
 export const showTables = (query) => browser.show(query, "Tables");
 
+/** Return the path of the machine's Database, or null. */
+export const databasePath = () => known?.part ?? null;
+
 export async function hasDatabase(signal) {
   known = await ask("/v1/sql/tables", {}, signal);
   return known.part !== null;
