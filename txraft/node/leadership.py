@@ -457,6 +457,11 @@ class SlowLeader:
         """Whether an entry is being followed."""
         return self._probe is not None
 
+    @property
+    def is_near_transfer(self) -> bool:
+        """Whether one more slow period makes this leader transfer its leadership."""
+        return max(self._slow_disk_periods, self._slow_machine_periods) >= SLOW_PERIODS - 1
+
     def tick(self, raft: Raft, is_current: bool) -> None:
         """:param is_current: whether this server applies the same commands as the leader at about the same time."""
         self.wants_probe = self._probe is None

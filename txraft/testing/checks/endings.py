@@ -18,6 +18,7 @@ from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
 from txraft.node.identity import REDIAL_S
+from txraft.node.leadership import PERIOD_S
 from txraft.node.replicas.comparison import PATIENCE_S
 from txraft.node.replicas.status import EQUAL
 from txraft.node.snapshots.taking import RETRY_S as SNAPSHOT_RETRY_S
@@ -122,6 +123,9 @@ class Endings:
         cluster.elect(self._leader_within_s)
         self._require_agreement()
         self._require_room()
+        if (leader := cluster.leader()) is not None and leader.succession.speed.is_near_transfer:
+            # A leader judges its speed at the end of a period, which may have begun while it was slow.
+            cluster.run(PERIOD_S)
         # A server that was disconnected for long may campaign once more. A leadership transfer may be in progress.
         cluster.run(self._election_s)
         self._require_agreement()
