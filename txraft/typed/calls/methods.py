@@ -78,9 +78,9 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     :raises TypeError: the arguments don't fit the signature or its types.
     """
     about = signature_of(method)
-    if len(args) in about.plain_counts:
+    if (count := len(args)) in about.plain_counts:
         try:
-            kind, codec = about.calls[len(args) + len(kwargs)]
+            kind, codec = about.calls[count + len(kwargs) if kwargs else count]
             call = encode_plain(kind(*args, **kwargs))
             if len(call) <= MAX_DEPTH or not is_deep(call):
                 codec.decode_plain(call)
@@ -94,11 +94,8 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
     passed = args
     try:
         if kwargs or about.keywords or len(args) != len(about.names):
-            # Only then, because this takes as long as all the rest of a call.
-            bound = about.signature.bind(*args, **kwargs)
-            count = about.names.index([*bound.arguments][-1]) + 1 if bound.arguments else 0
-            bound.apply_defaults()
-            args = tuple(bound.arguments.values())[:count]
+            places, defaults = _places(method, len(args), tuple(kwargs))
+            args = tuple(map((*args, *kwargs.values(), *defaults).__getitem__, places))
         kind, codec = about.calls[len(args)]
         call = codec.encode_exactly(kind(*args))
         if len(call) > MAX_DEPTH:
@@ -114,6 +111,25 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
     if about.check is not None:
         about.check(*passed, **kwargs)
     return wrap(method, call) if call[:2] == LONG else call
+
+
+@functools.lru_cache(1024)
+def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list[int], list[Any]]:
+    """
+    Bind the arguments once for all calls of this shape, since that takes as long as all the rest of a call.
+
+    Return where each value of the call is among the positional arguments, the named ones and the defaults, in that
+    order. Also return those defaults.
+
+    :raises TypeError: the arguments don't fit the signature.
+    """
+    about = signature_of(method)
+    named = {name: place for place, name in enumerate(keywords, count)}
+    bound = about.signature.bind(*range(count), **named).arguments
+    names = about.names[: about.names.index([*bound][-1]) + 1] if bound else ()
+    missing = [name for name in names if name not in bound]
+    bound.update({name: place for place, name in enumerate(missing, count + len(keywords))})
+    return [bound[name] for name in names], [about.signature.parameters[name].default for name in missing]
 
 
 def wrap(method: Method, call: bytes) -> bytes:

@@ -45,6 +45,7 @@ _MALFORMED = ValueError, msgspec.DecodeError
 
 _PLAIN = {type(None), bool, int, float, str, bytes}
 """Types without parts."""
+_WITHOUT_SETS = frozenset({*_PLAIN, dt.timedelta, dt.datetime})
 
 
 class Codec:
@@ -401,14 +402,16 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
 def _sort_sets(value: Any) -> Any:
     """Return a value that encodes the same, but with sorted lists instead of sets."""
     kind: Any = type(value)
-    if kind in _PLAIN:
+    if kind in _WITHOUT_SETS:
         return value
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         return sorted(map(_sort_sets, value), key=_sort_key)
     if isinstance(value, dict):
         return {key: _sort_sets(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_sort_sets(item) for item in value]
+    if isinstance(value, (list, tuple)):
+        return [item if type(item) in _WITHOUT_SETS else _sort_sets(item) for item in value]
+    if isinstance(value, msgspec.Struct) and _WITHOUT_SETS.issuperset(map(type, msgspec.structs.astuple(value))):
+        return value
     fields = {name: _sort_sets(getattr(value, name)) for name in _fields_of(kind)}
     if isinstance(value, msgspec.Struct):
         # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
