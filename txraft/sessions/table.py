@@ -237,7 +237,7 @@ class _Session:
         self.lowest = lowest
         if self.checksums:
             deque(map(self.checksums.pop, dropped, repeat(0)), 0)
-        return sum([len(self.answers.pop(sequence, b"")) for sequence in dropped])
+        return sum(map(len, map(self.answers.pop, dropped, repeat(b""))))
 
 
 class SessionTable:

@@ -419,8 +419,10 @@ class TypedStateMachine(MachineExtras):
 
     def _forget_entry(self) -> None:
         """Let the machine compute its time and its random numbers anew."""
+        attributes = self.machine.__dict__
         for name in OF_ENTRY:
-            vars(self.machine).pop(name, None)
+            if name in attributes:
+                del attributes[name]
 
     def metrics(self) -> Mapping[str, float]:
         """Return what the methods `metrics` of the machine and its parts return. A query of that name doesn't count."""
@@ -470,12 +472,13 @@ class TypedStateMachine(MachineExtras):
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """See `ITimedStateMachine`."""
-        self.machine._position = index, time_ms, elapsed_ms
+        self.machine.__dict__["_position"] = index, time_ms, elapsed_ms
         self._forget_entry()
         has_woken = False
         # A migration has copied the state. What is due meanwhile happens after it.
         for part in self._waking if self.switching.state.pending is None else ():
-            if self._dues_of(part).have_come(elapsed_ms, time_ms):
+            dues = self._dues_of(part)
+            if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
                 if not has_woken:
                     # Not those of the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
@@ -501,7 +504,8 @@ class TypedStateMachine(MachineExtras):
             self.bug = error, lines_of(error)
             self._timers.note_error(method, error, result, self.machine._position[2])
             return None
-        self._timers.faults.pop(method, None)
+        if self._timers.faults:
+            self._timers.faults.pop(method, None)
         return result
 
     # -- commands of the leader

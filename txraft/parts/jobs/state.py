@@ -175,8 +175,9 @@ class Jobs(Machine, Generic[T]):
         if self.max_jobs is not None:
             self.require_space(1, queue)
         # A copy, since the owner's command may pass a part of its state, and change that later.
-        job = _Job(copy.deepcopy(payload), queue, key, attempts, backoff, self.elapsed + delay, 0)
-        self._last_id += 1
+        kept = payload if type(payload) in (str, int, bytes) else copy.deepcopy(payload)
+        job = _Job(kept, queue, key, attempts, backoff, self.elapsed + delay, 0)
+        vars(self)["_last_id"] += 1
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
@@ -594,7 +595,10 @@ class Jobs(Machine, Generic[T]):
     def wake_at(self) -> timedelta | None:
         if not self.__has_roll_calls and self._queues and self._txraft_revision >= 2:
             return self.elapsed
-        return min([each[0][0] for each in (self._ends, self._alarms) if each], default=None)
+        if self._ends and self._alarms:
+            return min(self._ends[0][0], self._alarms[0][0])
+        first = self._ends or self._alarms
+        return first[0][0] if first else None
 
     def wake(self) -> None:
         # One by one, since a hook may end or renew other jobs.

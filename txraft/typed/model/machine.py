@@ -27,6 +27,7 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+MS = dt.timedelta(milliseconds=1)
 EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 """Default values of attributes. An attribute gets the first one that fits its type."""
 
@@ -50,16 +51,18 @@ class _OfEntry(Generic[R]):
     """Like `functools.cached_property`, but a part takes the value of its owner."""
 
     def __init__(self, compute: Callable[[Any], R]) -> None:
-        self._compute = compute
+        self._compute, self._name = compute, compute.__name__
         self.__doc__ = compute.__doc__
 
     def __get__(self, machine: Machine | None, kind: object = None) -> R:
         if machine is None:
             return cast(R, self)
-        attributes, name = machine.__dict__, self._compute.__name__
+        attributes = machine.__dict__
+        value: R
         if _OWNER in attributes:
-            return cast(R, getattr(attributes[_OWNER], name))
-        value = attributes[name] = self._compute(machine)
+            value = getattr(attributes[_OWNER], self._name)
+        else:
+            value = attributes[self._name] = self._compute(machine)
         return value
 
 
@@ -137,7 +140,7 @@ class Machine:
 
         In a query, it is the time of the last command. In a test, you can set it.
         """
-        return EPOCH + dt.timedelta(milliseconds=self._position[1])
+        return EPOCH + MS * self._position[1]
 
     @_of_entry
     def elapsed(self) -> dt.timedelta:
@@ -147,7 +150,7 @@ class Machine:
         It is the same on every server, and never decreases. If somebody sets the clocks, `now` jumps, but this doesn't.
         In a test, you can set it.
         """
-        return dt.timedelta(milliseconds=self._position[2])
+        return MS * self._position[2]
 
     @_of_entry
     def random(self) -> Random:
@@ -300,7 +303,9 @@ class PartName:
             raise AttributeError(
                 f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
             )
-        return layout.methods[path]
+        # The next use finds it without this method.
+        method = vars(self)[name] = layout.methods[path]
+        return method
 
 
 def name_parts(machine: Any) -> None:

@@ -6,10 +6,9 @@ import datetime as dt
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from txraft.typed.model.machine import EPOCH, Machine
+from txraft.typed.model.machine import EPOCH, MS, Machine
 from txraft.typed.model.parts import LEADER, layout_of, parts_in
 
-_MS = dt.timedelta(milliseconds=1)
 _MAX_ROUNDS = 10_000
 
 
@@ -39,9 +38,9 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
     if due is None:
         return NEVER
     if isinstance(due, dt.timedelta):
-        return Dues(-(-due // _MS))
+        return Dues(-(-due // MS))
     if is_current and isinstance(due, dt.datetime) and due.utcoffset() is not None:
-        return Dues(None, -((EPOCH - due) // _MS))
+        return Dues(None, -((EPOCH - due) // MS))
     if is_current and isinstance(due, tuple):
         return earliest([*map(dues_of, due)])
     raise TypeError(
@@ -87,7 +86,7 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
 
 
 def _do_what_is_due(part: Machine) -> bool:
-    if dues_of(part.wake_at()).have_come(part.elapsed // _MS, (part.now - EPOCH) // _MS):
+    if dues_of(part.wake_at()).have_come(part.elapsed // MS, (part.now - EPOCH) // MS):
         part.wake()
         return True
     for name, target in layout_of(type(part)).parts[""].proposers.items():

@@ -84,7 +84,10 @@ class Undo:
 
     def heappush(self, heap: list[T], item: T) -> None:
         """Do `heapq.heappush`, and record it."""
-        if self.depth:
+        if self.depth and heap and not item < heap[(len(heap) - 1) >> 1]:  # type: ignore[operator]
+            # It stays at the end, like most new jobs.
+            self._steps.append((heap.pop, ()))
+        elif self.depth:
             path, at = [], len(heap)
             while at:
                 at = (at - 1) >> 1
