@@ -213,7 +213,7 @@ class Run:
         """
         Return the removed servers that still take themselves for members.
 
-        ARCHITECTURE.md names the servers that never learn: those with a later term.
+        Those with a later term than the leader never learn of it.
         """
         leader = self._leader().raft
         return [
@@ -391,7 +391,7 @@ class Run:
 
         self._expect(20, lambda: is_over() or has_ended(), "a change doesn't end")
         if is_over():
-            # ARCHITECTURE.md: if a server with a later term is added, there is an election.
+            # If a server with a later term is added, there is an election.
             may_end = has_restart or has_late_term or leader.server_id not in voters
             assert may_end, "a leader lost its leadership in a change"
             return False

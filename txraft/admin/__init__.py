@@ -1,4 +1,13 @@
-"""What operators use: `raftctl` in `cli`, the admin port in `http`, the `manhole`, and `AdminClient` for programs."""
+"""
+What operators use: `raftctl` in `cli`, the admin port in `http`, the `manhole`, and `AdminClient` for programs.
+
+Each operation is written once. `operations` has the server's side for the admin port and the manhole. `part_requests`
+has the requests of `raftctl lock` and `jobs put`, which either a server runs behind its admin port, or raftctl runs as
+a client. Those of `lock` are idempotent, so they need no session.
+
+Each answer of the admin API is one type in `answers`. The code builds the answer from that type, and the OpenAPI
+document describes it from there, so the two can't differ.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -9,4 +9,9 @@ Typed machines over HTTP: the port that `api_port` opens. `docs/http.md` describ
 - `answers`: outcomes as responses, and watches as server-sent events.
 - `problems`: each error, as RFC 9457 has it.
 - `openapi`: the document that describes all of this.
+
+A standby can't judge a request, since only the active class knows the methods. So it passes the request to the leader
+unread. It uses a tunnel in Raft's links, whose small window keeps heartbeats from waiting
+(`txraft.node.requests.tunnels`). The leader answers or declines, and never passes a request on. If the tunnel closes, a
+POST without an idempotency key gets 504, and any other request is repeated.
 """

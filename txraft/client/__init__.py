@@ -1,13 +1,19 @@
 """
 Clients of typed state machines.
 
+- `protocol`: decides what to send where, without I/O. Start here. `txraft.typed.calls.wire` has its messages.
 - `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs.
-- `aio`: `AsyncClient`, for asyncio.
-- `deferred`: `DeferredClient`, for Twisted.
+- `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
+- `background`: the thread that renews a client's leases, so that its program may block.
 - `stale_queries`: `stale`, for queries that one server answers alone.
-- `signatures`: what type checkers know of their methods.
-- `protocol`: what they have in common, without I/O. `wire` has its messages.
+- `signatures`: what type checkers know of the clients' methods.
+
+A connection may break at any time. The client then repeats, in its session, each call that has no answer. So a server
+simply drops its clients when it stops, and the protocol needs neither an order of replies nor a closing message.
+
+The blocking client needs no thread for its calls. Of the threads that share it, the one with the oldest call does the
+I/O for all.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """
 The configuration file, raft.conf.
 
-- `keys`: the table of keys, with default and explanation of each.
-- `values`: the kinds of values, such as ports, sizes and addresses.
+- `keys`: the table of keys, with default and explanation of each. `txraft.config_values` has the kinds of values.
 - `sources`: finds the settings in a file, in the environment and on the command line.
 - `reading`: makes a checked `Config` of them.
 - `report`: what `--check-config` and the log say about a valid configuration.

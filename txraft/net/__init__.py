@@ -8,4 +8,11 @@ host:port.
 
 `tls` encrypts these connections, and those of clients. `certificates` makes what it needs, and `client_tls` is for
 clients without Twisted.
+
+- With TLS, a certificate names its servers' ids. Both sides refuse a server that introduces itself as another one,
+  before they take any message. `tls` wraps ports and endpoints, so links don't know whether they are encrypted.
+- A server confirms what arrives. A link on which nothing is confirmed for a second is dialled again, since TCP may wait
+  much longer before it repeats lost packets.
+- `write_now` offers data to the socket in the turn that produced it, while Twisted's `write` does so a turn later. Each
+  read ends a batch, so a busy connection reads 256 KiB at a time.
 """

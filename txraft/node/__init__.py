@@ -1,8 +1,25 @@
 """
 One server of a cluster, to embed in a program.
 
-`RaftNode` is the server. A `Session` makes it safe to repeat commands. The other names are their arguments
-and results.
+`RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
+results.
+
+Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `identity` says
+which cluster this server belongs to. The packages below this one have the rest.
+
+A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
+calls, messages and syncs.
+
+- A component with nothing to do costs nothing in a flush: it says when it has work. Deadlines, compaction and free
+  space are looked at once a tick, which also catches a missed case. Changes of the core are noted in every flush, since
+  safety depends on them.
+- A single request goes from its port to the node and back without a Deferred (`RaftNode.submit`).
+- A follower acknowledges entries before it applies them. A server without other work waits up to 1 ms for its disk
+  within the flush, if the last write was that quick. An embedded server never waits, since the loop isn't its own.
+- Work is sliced by time. The speed of the last call of `apply` gives the size of the next one, and an `ISlicedMachine`
+  stops by itself.
+- Old objects are frozen, so that Python's garbage collector doesn't pause a large state (`collector`).
+- A pause of the process counts as three ticks at most, and the server reads what has arrived between them.
 """
 
 from txraft.core.change import Change

@@ -1,1 +1,7 @@
-"""The programs `raftctl`, `reconfigure` and `log_reader`. `raftctl.COMMANDS` names the module of each command."""
+"""
+The programs `raftctl`, `reconfigure` and `log_reader`. `raftctl.COMMANDS` names the module of each command.
+
+- `raftctl lock` must end its command even if raftctl itself is killed or frozen. So a second process, `watchdog`, runs
+  the command, and ends it at a deadline that each renewal of the lock moves.
+- Run as root, a command writes as the owner of the data directory (`owners`). It never calls `chown` on a new file.
+"""

@@ -14,8 +14,24 @@ never synced, so no start can find it, let alone trust it.
 | `values` | parameters, and rows as objects |
 | `counters` | AUTOINCREMENT across a migration |
 | `schema` | the tables: whether they are as declared, and a digest of their rows |
+| `extending` | what a higher version may add to the tables |
+| `blanking` | keeps deleted data out of snapshots |
+| `importing`, `source_file`, `exporting` | from and to an ordinary SQLite file |
 | `indexes` | finds indexes that another SQLite has made stale |
 | `pages` | the file, with checksums, and frozen views of it for forked children |
 | `tokens` | the words of SQL |
 | `operators` | what `raftctl sql` and the dashboard need |
+
+- SQLite reaches its file through a table of pages with checksums, and has no write-ahead log. A forked child reads a
+  frozen copy of that table, while changed pages go to new places. So no checkpoint blocks the server, and damage stops
+  the server before it gets into a snapshot.
+- A snapshot blanks what no row uses, and moves nothing. `VACUUM` would give a restored server other pages and rowids
+  than a running one, and so other results.
+- txraft loads its own instance of SQLite. So the program's hooks and limits change no result, and no mutex of the
+  program's threads stays locked in a child.
+- Each command is a savepoint in a shared transaction. ROLLBACK is refused and a write is never interrupted, since
+  either would end that transaction.
+- An entry can't be refused, so a higher version adds to the tables only what no row can make fail. The tables follow
+  the schema in the entry, and not the server's class. All triggers are made again, so that they fire in the same order
+  as in a new cluster.
 """

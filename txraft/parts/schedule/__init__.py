@@ -1,4 +1,8 @@
-"""Jobs at fixed times. `state` is replicated, and only the leader runs `cron`."""
+"""
+Jobs at fixed times. `state` is replicated, and only the leader runs `cron`.
+
+Hosts may have different time zone files. So only the leader reads them, and puts the times that it finds into the log.
+"""
 
 from txraft.compat.moved import also_has_names_of
 from txraft.parts.schedule.state import Schedule, ScheduleInfo, Slot

@@ -1,4 +1,8 @@
-"""`InMemory`: what a program's tests use instead of a cluster."""
+"""
+`InMemory`: what a program's tests use instead of a cluster.
+
+It is the real replica with the real helpers, without a log. Only the cluster's clock belongs to the test.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,6 @@
-"""The whole state of a typed machine: as the chunks of a snapshot, and as a digest."""
+"""
+The whole state of a typed machine: as the chunks of a snapshot, and as a digest.
+
+A snapshot stores what is there, and not what is declared. So a restart changes nothing, and a value of a wrong type
+blocks no snapshot. `image` has the format.
+"""
