@@ -20,6 +20,7 @@ import contextlib
 import copy
 import fnmatch
 import functools
+import json
 import pathlib
 import re
 import textwrap
@@ -36,6 +37,8 @@ from sphinx.util.nodes import make_refnode
 ROOT = pathlib.Path(__file__).parents[1]
 DATA_CLASSES = ("frozen", "define", "dataclass", "Struct", "NamedTuple")
 """Decorators and bases: the arguments of such a class are its fields."""
+PROPERTIES = {"property", "cached_property", "functools.cached_property", "_of_entry"}
+"""Decorators: such a method is read like an attribute."""
 
 logger = logging.getLogger(__name__)
 
@@ -210,7 +213,7 @@ def render_class(node: ast.ClassDef, path: pathlib.Path, without: Sequence[str])
         if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
             full_name = f"{node.name}.{name}"
             decorators = [ast.unparse(decorator) for decorator in member.decorator_list]
-            if "property" in decorators:
+            if PROPERTIES.intersection(decorators):
                 text = docstring(member, full_name, path)
                 members += describe("property", name, text, annotation=Annotations(path).of(member.returns))
             else:
@@ -296,7 +299,7 @@ def to_rst(text: str) -> list[str]:
 
 def require_listed(app: Sphinx, env: BuildEnvironment) -> None:
     for where in sorted(where for definition, where in NEEDED.items() if definition not in LISTED):
-        logger.warning("%s is in a signature of the API reference. List it in docs/api.rst", where)
+        logger.warning("%s is in a signature of the API reference. List it on a page in docs/api", where)
 
 
 def link_to_other_module(app: Sphinx, env: BuildEnvironment, node: nodes.Element, text: nodes.Node) -> object:
@@ -308,7 +311,18 @@ def link_to_other_module(app: Sphinx, env: BuildEnvironment, node: nodes.Element
     return make_refnode(app.builder, node.get("refdoc", "docs/api"), found[0].docname, found[0].node_id, text)
 
 
+def forward_names(app: Sphinx, page: str, template: str, context: object, doctree: object) -> None:
+    """Let an address such as `api.html#txraft.Machine` lead to the page that has this name."""
+    if page != "docs/api":
+        return
+    objects = app.env.domains.python_domain.objects.values()
+    pages = {entry.node_id: app.builder.get_relative_uri(page, entry.docname) for entry in objects}
+    script = f"const page = {json.dumps(pages)}[location.hash.slice(1)];"
+    app.add_js_file(None, body=f"{{ {script} if (page) location.replace(page + location.hash); }}")
+
+
 def setup(app: Sphinx) -> None:
     app.add_directive("public", Public)
     app.connect("env-check-consistency", require_listed)
     app.connect("missing-reference", link_to_other_module)
+    app.connect("html-page-context", forward_names)

@@ -56,8 +56,7 @@ def surface() -> list[str]:
 
 
 def _python() -> Iterator[str]:
-    reference = ROOT / "docs" / "api.rst"
-    text = reference.read_text() if reference.exists() else ""
+    text = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.rst"))
     # Members that the reference leaves out with :without: count, too.
     listed = re.findall(r"^\.\. public:: (\S+)(.*(?:\n +\w.*)*)", text, re.MULTILINE)
     earlier = "".join(path.read_text() for path in pathlib.Path(__file__).with_suffix("").glob("*.txt"))
