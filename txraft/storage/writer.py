@@ -1,4 +1,4 @@
-"""The thread that writes to disk, so that a slow or hanging disk never stops the reactor."""
+"""The thread that writes to disk, so that the reactor doesn't wait for these writes if the disk is slow or hangs."""
 
 from __future__ import annotations
 
