@@ -109,7 +109,11 @@ def test_one_server_answers_by_hand_and_to_redis_clients(shell: Shell, tmp_path:
 @pytest.mark.process
 def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
     reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack)
-    example = PAGES["README.md"].partition("## Example")[2].partition("**Call it from Python**")[0]
+    client = reader.directory / "deposit.py"
+    client.write_text(reader.with_real_ports(client.read_text()))
+    # Without pip, which test_packaging.py runs, and without the commands that are there in place of the bank.
+    assert command("pip install '.[tls]' && cd").endswith(" cd examples/bank")
+    example = re.sub(r"(?m)^\$ pip install .*\n", "", PAGES["README.md"].partition("**Next:**")[0])
     reader.follow(example)
     [page] = re.findall(r"<(http:.*)>", example)
     titles = []
@@ -137,12 +141,13 @@ def test_the_counter_counts(shell: Shell, tmp_path: pathlib.Path) -> None:
 def test_the_bank_is_served(shell: Shell, tmp_path: pathlib.Path) -> None:
     port, rpc_port = free_ports(2)
     examples = shutil.copytree(ROOT / "examples" / "bank", tmp_path / "examples" / "bank", ignore=LEFTOVERS)
-    (examples / "deposit.py").write_text((examples / "deposit.py").read_text().replace("29921", str(port)))
+    client = examples / "deposit.py"
+    client.write_text(re.sub(r'"127.*"', f'"127.0.0.1:{port}"', client.read_text()))
     before = sorted(os.listdir(tmp_path))
     ports = f" --set client_port={port} --set rpc_port={rpc_port} --set http_server_port=off"
     with started(shell(command("twistd -n raftcore --set state_machine=bank:Bank") + ports), examples):
         paid = run(shell(command("python deposit.py").replace("python", sys.executable)), examples)
-        assert (paid.returncode, paid.stdout.splitlines()) == (0, transcript("python deposit.py")), paid.stderr
+        assert (paid.returncode, paid.stdout.splitlines()) == (0, ["20"]), paid.stderr
     assert (examples / "raft-data" / "raft.state").exists()
     assert sorted(os.listdir(tmp_path)) == before, "the checkout's root stays as it was"
 
