@@ -23,7 +23,7 @@ RAFTCTL = """\
 
 `raftctl` is the command line for a cluster. This page has each command with its options, as `raftctl COMMAND --help`
 prints them. The exit status is 0 for success, 1 for a failure and 2 for a wrong command line, unless a command says
-otherwise. [Run a cluster in production](operate.md) shows the first ones that you need.
+otherwise. [Production setup](operate.md) shows the first ones that you need.
 """
 
 CONNECTION = """\
@@ -36,8 +36,8 @@ CONF = """\
 # raft.conf keys
 
 This page has each setting of a server, with its default. Write `key=value` in `raft.conf`, or pass `--set key=value`.
-Each key also has an environment variable, such as `TXRAFT_DATA_DIR` for `data_dir`. [Configure](configure.md) explains
-the syntax, and which keys a cluster on several hosts needs.
+Each key also has an environment variable, such as `TXRAFT_DATA_DIR` for `data_dir`. [Configuration](configure.md)
+explains the syntax, and which keys a cluster on several hosts needs.
 
 A size is in bytes, unless it has a unit such as `KiB` or `MB`. A time is in milliseconds, unless it has a unit such as
 `s` or `min`. "This file" means your `raft.conf`.
