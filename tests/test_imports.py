@@ -50,7 +50,7 @@ RULES = {
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls",
     "typed.calls.wire": "errors formats.framing",
-    "api": "errors frontend net.origins node.requests.tunnels sessions.idempotency typed",
+    "api": "errors frontend net.http_heads net.origins node.requests.tunnels sessions.idempotency typed",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
     "parts.database.exporting": "errors parts.database storage.files storage.snapshot_file typed",

@@ -409,6 +409,22 @@ def test_a_page_of_another_origin_makes_no_call(bank, headers, status):
     assert [each.status for each in responses] == [status, status]
 
 
+@pytest.mark.parametrize(
+    ("host", "headers", "status"),
+    [
+        ("shop.example", {"Host": "other.example", "Origin": "http://shop.example"}, 200),
+        ("rebound.example", {}, 403),
+        ("localhost@rebound.example", {}, 403),
+        ("", {}, 403),
+        ("shop.example", {"Origin": "http://localhost:8080"}, 403),
+    ],
+)
+def test_the_host_of_a_whole_url_is_checked_instead_of_the_header(bank, host, headers, status):
+    client = bank.connect()
+    assert client.ask("GET", BALANCE).json == 0
+    assert client.ask("GET", f"http://{host}{BALANCE}", **headers).status == status
+
+
 def test_a_proxy_that_changes_the_host_is_named_as_a_cause(bank):
     detail = bank.ask("GET", BALANCE, Host="shop.example", Origin="http://shop.example:8000").json["detail"]
     assert 'the Host header, which is "shop.example"' in detail

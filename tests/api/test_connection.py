@@ -1,6 +1,7 @@
 """The limits of an HTTP connection: size, time, and how much one client can pile up."""
 
 import pytest
+from twisted.internet.interfaces import IHalfCloseableProtocol
 
 from tests.support.awkward import Awkward
 from tests.support.simulated_api import serving
@@ -31,8 +32,17 @@ def call(value):
         (CALL + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400),
         (CALL + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
         (CALL + b"Transfer-Encoding: chunked\r\n\r\nxyz\r\n", 400),
-        (CALL + b"A: b\r\n" * 6000 + b"\r\n", 400),
+        (CALL + b"A: b\r\n" * 6000 + b"\r\n", 431),
         (b"GET /" + b"x" * 20_000, 431),
+        (b"\x16\x03\x01", 400),
+        (b"GET /openapi.json HTTP/1.1\n\n", 400),
+        (b"GET /openapi.json HTTP/2.0\r\n\r\n", 400),
+        (b"GET /openapi.json\r\n HTTP/1.1\r\n\r\n", 400),
+        (b"CONNECT localhost:80 HTTP/1.1\r\n\r\n", 400),
+        (CALL + b"Content-Length : 2\r\n\r\n{}", 400),
+        (CALL + b"Upgrade: x\nContent-Length: 2\r\n\r\n{}", 400),
+        (CALL + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 400),
+        (CALL + b"Transfer-Encoding: chunked\r\n\r\n0\r\nA: " + b"x" * 70_000 + b"\r\n\r\n", 431),
         (CALL + b"Content-Length: 99999999\r\n\r\n", 413),
         (CALL + b"Content-Length: 20001\r\nExpect: 100-continue\r\n\r\n", 413),
         (CALL + b"Transfer-Encoding: chunked\r\n\r\n2000000\r\n" + b"x" * (17 << 20), 413),
@@ -43,7 +53,7 @@ def test_what_is_no_request_gets_one_problem_and_ends_the_connection(ports, data
     client = ports.connect()
     client.connection.dataReceived(data)
     assert (client.response.problem[0], client.is_closed) == (status, True)
-    assert client.transport.value().count(b"Content-Length") == 1
+    assert client.transport.value().count(b"\r\nContent-Length") == 1
 
 
 def test_a_body_that_is_a_little_too_long_is_read_before_the_refusal(ports):
@@ -59,7 +69,74 @@ def test_a_body_may_come_in_chunks_and_byte_by_byte(ports):
     assert client.wait().json == 7
 
 
-@pytest.mark.parametrize("request_", [b"GET /openapi.json HTTP/1.0\r\n\r\n", CALL + b"Connection: close\r\n\r\n"])
+SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"\r\n" + CALL + SEVEN,
+        CALL + b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n" + SEVEN,
+        CALL + b"Transfer-Encoding: identity\r\n" + SEVEN,
+        CALL.replace(b": ", b":\r\n\t") + SEVEN,
+        CALL + b"Connection: closed\r\n" + SEVEN,
+        CALL + b'Transfer-Encoding: chunked\r\n\r\nf;a=b\r\n{"value":\r\n\r\n7}\r\n0\r\nOrigin: null\r\n\r\n',
+        CALL.replace(b"/call", b"HTTP://localhost:8080/call") + SEVEN,
+        CALL.replace(b"/call", b"/./call") + SEVEN,
+    ],
+    ids=["empty line", "upgrade", "identity", "folded", "no close", "trailer", "whole URL", "dot"],
+)
+def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_next(ports, request_):
+    for cut in range(len(request_)):
+        client = ports.connect()
+        client.connection.dataReceived(request_[:cut])
+        client.connection.dataReceived(request_[cut:] + call(b"8"))
+        assert ports.cluster.run_until(lambda client=client: len(results(client)) == 2, 5)
+        assert results(client) == [7, 8]
+
+
+def results(client):
+    return [int(line) for line in client.transport.value().split(b"\n") if line.isdigit()]
+
+
+def test_a_client_that_asks_is_told_to_send_its_body(ports):
+    client = ports.connect()
+    client.connection.dataReceived(CALL + b"Expect: 100-Continue\r\nContent-Length: 11\r\n\r\n")
+    assert client.transport.value() == b"HTTP/1.1 100 Continue\r\n\r\n"
+    client.transport.clear()
+    client.connection.dataReceived(b'{"value":7}')
+    assert client.wait().json == 7
+
+
+@pytest.mark.parametrize(("count", "rest"), [(0, b""), (1, b""), (3, b"\r\n"), (1, call(b"5")[:-1])])
+def test_a_client_that_has_closed_its_side_gets_its_responses(ports, count, rest):
+    client = ports.connect()
+    client.connection.dataReceived(call(b"1") * count + rest)
+    IHalfCloseableProtocol(client.connection).readConnectionLost()
+    assert ports.cluster.run_until(lambda: client.is_closed, 4)
+    assert (results(client), b"HTTP/1.1 400" in client.transport.value()) == ([1] * count, bool(rest.strip()))
+
+
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_a_watch_ends_after_a_result_if_the_client_may_have_left(ports, seconds):
+    client = ports.connect().begin("GET", "/call/divide?top=1&bottom=1", Accept="text/event-stream")
+    if seconds:
+        ports.cluster.run(seconds)
+    client.connection.readConnectionLost()
+    ports.cluster.run(1)
+    assert (client.response.events, client.response.is_complete, client.is_closed) == ([0], True, True)
+    assert len(ports.cluster.elect().watches) == 0
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET /openapi.json HTTP/1.0\r\n\r\n",
+        CALL + b"Connection: close\r\n\r\n",
+        CALL + b"Connection: close, TE\r\n\r\n",
+        CALL + b"Connection: TE\r\nConnection: a,Close\r\n\r\n",
+    ],
+)
 def test_a_client_may_ask_for_the_end_of_its_connection(ports, request_):
     client = ports.connect()
     client.connection.dataReceived(request_ + call(b"1"))
@@ -71,8 +148,7 @@ def test_pipelined_requests_are_answered_in_order_and_reading_pauses_meanwhile(p
     client.connection.dataReceived(b"".join(call(b"%d" % number) + UNKNOWN for number in range(200)))
     assert client.transport.producerState == "paused"
     assert ports.cluster.run_until(lambda: client.transport.value().count(b"HTTP/1.1 404") == 200)
-    lines = client.transport.value().split(b"\n")
-    assert [int(line) for line in lines if line.isdigit()] == [*range(200)]
+    assert results(client) == [*range(200)]
     assert client.transport.producerState == "producing"
 
 

@@ -1,5 +1,5 @@
 """
-One client's HTTP connection. twisted.web parses the requests, and `txraft.frontend.Connection` owns the socket.
+One client's HTTP connection. `txraft.api.parsing` reads the requests, and `txraft.frontend.Connection` owns the socket.
 
 A connection has one request at a time. The next one is parsed when the client has taken the last response, so no client
 can pile up work or responses. Each response is one write.
@@ -11,15 +11,15 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any
 
-from twisted.internet.interfaces import IPushProducer
+from twisted.internet.interfaces import IHalfCloseableProtocol
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from twisted.web import http
 from zope.interface import implementer
 
 from txraft.api.exchange import BaseExchange
+from txraft.api.parsing import MAX_HEAD_BYTES, Request, take_head
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem
 from txraft.errors import Quarantined, Stopped
 from txraft.frontend import Connection, ConnectionFactory, User
@@ -46,10 +46,6 @@ MAX_LONG_BODIES = 128
 MAX_DISCARDED_BYTES = 16 << 20
 """So much of a body that is too long is read. A client that is cut off while it sends may never see the response."""
 
-_MAX_CHECKED, _MAX_CHECKED_BYTES = 32, 512
-_OF_FRAMING = frozenset([b"Content-Length", b"Transfer-Encoding", b"Connection", b"Expect"])
-"""The headers that twisted.web itself acts on."""
-
 _MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
 """Each other status tells the client that nothing was done."""
 
@@ -66,7 +62,7 @@ def _head(status: int, media_type: str, now_s: int) -> bytes:
     return lines % (status, phrase, http.datetimeToString(now_s), media_type.encode()) + _SAFETY
 
 
-class Exchange(BaseExchange, http.Request):
+class Exchange(BaseExchange):
     """
     A request on a connection of this server.
 
@@ -79,46 +75,14 @@ class Exchange(BaseExchange, http.Request):
     waiting: tuple[float, float] | None = None
     _last_result = b""
 
-    def __init__(self, channel: _Channel, queued: object = False) -> None:
-        super().__init__(channel)
-        self.connection = channel.connection
-        self.server, self.headers = self.connection.host, {}
-        self._pieces: list[bytes] = []
-        self._size = 0
-
-    # -- called by twisted.web
-
-    def parseCookies(self) -> None:
-        """Nothing here uses cookies."""
-
-    def gotLength(self, length: int | None) -> None:
-        limit = self.connection.limits.request_bytes
-        if length and length > limit and (length > MAX_DISCARDED_BYTES or self.getHeader(b"expect")):
-            self.connection.end_with(self._too_large())
-
-    def handleContentChunk(self, data: bytes) -> None:
-        self._size += len(data)
-        if self._size <= self.connection.limits.request_bytes:
-            self._pieces.append(data)
-            if self._size > LONG_BODY_BYTES:
-                self.connection.note_long_body()
-        elif self._size > MAX_DISCARDED_BYTES:
-            self.connection.end_with(self._too_large())
-
-    def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
-        self.method, self.uri, self.clientproto = command, path, version
-        self.body, self._pieces = b"".join(self._pieces), []
-        self.connection.begin(self, self._too_large() if self._size > len(self.body) else None)
-
-    def _too_large(self) -> Problem:
-        limit = self.connection.limits.request_bytes
-        return Problem(Kind.TOO_LARGE, f"the body has more than {limit} bytes; send less, or raise max_command_bytes")
-
-    # -- for handlers
+    def __init__(self, connection: HttpConnection, request: Request) -> None:
+        self.connection, self.server = connection, connection.host
+        self.method, self.uri, self.headers = request.method, request.uri, request.headers
+        self.body, self._has_chunks = b"".join(request.pieces), request.is_modern
 
     @property
     def is_behind(self) -> bool:
-        return self.connection.is_behind
+        return self.is_over or self.connection.is_behind
 
     def known_user(self, credentials: bytes) -> User | None:
         return self.connection.user if credentials == self.connection.credentials else None
@@ -148,7 +112,7 @@ class Exchange(BaseExchange, http.Request):
             return
         if self.is_streaming:
             self.send_event(b"event: problem\ndata: %b\n\n" % body)
-            self.connection.end(self, b"0\r\n\r\n" if self.chunked else b"")
+            self.end_stream()
         elif self.is_in_doubt and status not in _MAY_BE_DONE:
             why = f"a server may have executed the command, and a further attempt has failed with the status {status}"
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
@@ -163,6 +127,8 @@ class Exchange(BaseExchange, http.Request):
         if result != self._last_result:
             self._last_result = result
             self.send_event(b"data: %b\n\n" % result)
+        if self.connection.has_sent_all:
+            self.end_stream()
 
     def send_event(self, event: bytes) -> None:
         """Send a server-sent event. The first one begins the response."""
@@ -172,96 +138,26 @@ class Exchange(BaseExchange, http.Request):
             event = _LINE_BREAKS.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), event)
         head = b""
         if not self.is_streaming:
-            self.is_streaming, self.chunked = True, self.clientproto == b"HTTP/1.1"
+            self.is_streaming = True
             # Without the first header, nginx would keep events back.
-            headers = {"X-Accel-Buffering": "no", **({"Transfer-Encoding": "chunked"} if self.chunked else {})}
+            headers = {"X-Accel-Buffering": "no", **({"Transfer-Encoding": "chunked"} if self._has_chunks else {})}
             self.connection.is_last = True
             head = self.connection.head(200, "text/event-stream; charset=utf-8", headers) + b"\r\n"
-        self.connection.send_part(head + (b"%x\r\n%b\r\n" % (len(event), event) if self.chunked else event))
+        self.connection.send_part(head + (b"%x\r\n%b\r\n" % (len(event), event) if self._has_chunks else event))
+
+    def end_stream(self) -> None:
+        """End the response after its last event."""
+        self.connection.end(self, b"0\r\n\r\n" if self._has_chunks else b"")
 
 
-@implementer(IPushProducer)
-class _Wire:
-    """What twisted.web takes for its transport. It pauses this when many bytes wait behind the present request."""
-
-    disconnecting = is_paused = False
-
-    def __init__(self, connection: HttpConnection) -> None:
-        self._connection = connection
-
-    def write(self, data: bytes) -> None:
-        """twisted.web itself writes only "100 Continue", and a "400 Bad Request" without a body."""
-        if data.startswith(b"HTTP/1.1 400"):
-            why = "this isn't valid HTTP/1.1, has a URL that isn't percent-encoded, or has too many headers"
-            self._connection.end_with(Problem(Kind.BAD_REQUEST, why))
-        else:
-            self._connection.send(data)
-
-    def loseConnection(self) -> None:
-        self._connection.close()
-
-    def pauseProducing(self) -> None:
-        self.is_paused = True
-        self._connection.regulate()
-
-    def resumeProducing(self) -> None:
-        if self.is_paused:
-            self.is_paused = False
-            self._connection.regulate()
-
-    def stopProducing(self) -> None:
-        """Never called."""
-
-    def registerProducer(self, producer: object, streaming: bool) -> None:
-        """The connection itself knows whether the client is behind."""
-
-    def unregisterProducer(self) -> None:
-        """See `registerProducer`."""
-
-    def getPeer(self) -> None:
-        """The connection has the addresses."""
-
-    getHost = getPeer
-
-
-class _Channel(http.HTTPChannel):
-    requestFactory: Any = Exchange
-
-    def __init__(self, connection: HttpConnection) -> None:
-        super().__init__()
-        self.connection = connection
-        self._checked: dict[bytes, tuple[bytes, bytes]] = {}
-
-    def headerReceived(self, line: bytes) -> bool:
-        """A client repeats most of its headers, and twisted.web needs to check each only once. That saves a fifth."""
-        header = self._checked.get(line)
-        if header is None:
-            if not super().headerReceived(line):
-                return False
-            name, _, value = line.partition(b":")
-            header = name.title(), value.strip(b" \t")
-            if len(self._checked) < _MAX_CHECKED and len(line) < _MAX_CHECKED_BYTES and header[0] not in _OF_FRAMING:
-                self._checked[line] = header
-        self.requests[-1].headers.setdefault(header[0], []).append(header[1])
-        return True
-
-    def rawDataReceived(self, data: bytes) -> None:
-        super().rawDataReceived(data)
-        if len(data) > self.MAX_LENGTH and self.connection.has_request:
-            # twisted.web keeps what follows a body, but looks at its size only when more comes. It would grow for ever.
-            super().rawDataReceived(b"")
-
-    def lineLengthExceeded(self, line: bytes) -> None:
-        why = f"a line has more than {self.MAX_LENGTH} bytes; send long arguments with POST"
-        self.connection.end_with(Problem(Kind.HEADERS_TOO_LARGE, why))
-
-
+@implementer(IHalfCloseableProtocol)
 class HttpConnection(Connection):
     """
     :param handle: gets each complete request. It may raise what `problem_of` knows.
     :param pass_on: gets each request that fails, and the error. Returns whether it goes on with the request.
     :param uploading: the port's connections whose request has a long body.
     :ivar is_last: whether to close this connection after the present response.
+    :ivar has_sent_all: whether the client has closed its side of the connection.
     :ivar known_host: the last Host header that was checked.
     :ivar credentials: the Authorization header with which the client became `user`.
     """
@@ -278,37 +174,39 @@ class HttpConnection(Connection):
         uploading: set[Connection],
     ) -> None:
         super().__init__(factory, address)
-        self.is_last = False
+        self.is_last = self.has_sent_all = False
         self.known_host: bytes | None = None
         self.credentials: bytes | None = None
         self._handle, self.pass_on, self._uploading = handle, pass_on, uploading
-        self._wire, self._channel = _Wire(self), _Channel(self)
-        self._channel.makeConnection(self._wire)
+        self._buffer = bytearray()
+        self._arriving: Request | None = None
         self._exchange: Exchange | None = None
-        self._is_parsing = self._is_arriving = False
+        self._is_parsing = False
         self._waited_s = 0
 
     def dataReceived(self, data: bytes) -> None:
-        if self._exchange is None and not self._is_arriving:
-            self._is_arriving, self._waited_s = True, 0
-        self._parse(self._channel.dataReceived, data)
+        if self._exchange is None and not self._is_arriving and data.strip(b"\r\n"):
+            self._waited_s = 0
+        self._buffer += data
+        self._parse()
 
-    def _parse(self, step: Callable[[Any], object], argument: object) -> None:
-        if not self.is_connected:
-            return
-        self._is_parsing = True
-        try:
-            step(argument)
-        except ValueError:
-            # Such as a Content-Length with thousands of digits.
-            self.end_with(Problem(Kind.BAD_REQUEST, "this isn't valid HTTP/1.1"))
-        finally:
-            self._is_parsing = False
+    def readConnectionLost(self) -> None:
+        """
+        The client sends no more, but may wait for its responses (RFC 9112 §9.6).
+
+        A client that has left looks the same. So a watch ends as soon as it has sent a result.
+        """
+        self.has_sent_all = True
+        if self._exchange is not None and self._exchange.is_streaming:
+            self._exchange.end_stream()
+        self._parse()
+
+    def writeConnectionLost(self) -> None:
+        """Never called, since this side closes both directions at once."""
 
     @property
-    def has_request(self) -> bool:
-        """Whether a request is complete, so that further bytes must wait."""
-        return self._exchange is not None
+    def _is_arriving(self) -> bool:
+        return self._arriving is not None or bool(self._buffer)
 
     @property
     def is_passing(self) -> bool:
@@ -316,38 +214,73 @@ class HttpConnection(Connection):
         return self._exchange is not None and self._exchange.is_passed and not self._exchange.is_over
 
     def is_busy(self) -> bool:
-        return self._wire.is_paused
-
-    def close(self) -> None:
-        self._wire.disconnecting = True
-        super().close()
+        return self._exchange is not None and len(self._buffer) > MAX_HEAD_BYTES
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """A command that the node has is still executed."""
         self.is_connected = False
         self._uploading.discard(self)
+        self._buffer.clear()
+        if self._arriving is not None:
+            self._arriving.pieces.clear()
         if self._exchange is not None:
             self.end(self._exchange, b"")
         super().connectionLost(reason)
 
     # -- one exchange
 
-    def note_long_body(self) -> None:
-        """Count the body that is arriving, until its response."""
-        if self in self._uploading or len(self._uploading) < MAX_LONG_BODIES:
-            self._uploading.add(self)
-        else:
-            self.end_with(Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit"))
+    def _parse(self) -> None:
+        """Begin the next request, if it is complete and the last one is over."""
+        if self._exchange is None and self.is_connected:
+            try:
+                request = self._take_request()
+            except Problem as problem:
+                self.end_with(problem)
+                return
+            if request is not None:
+                self._begin(request)
+            elif self.has_sent_all and self._is_arriving:
+                self.end_with(Problem(Kind.BAD_REQUEST, "the connection has ended in the middle of the request"))
+            elif self.has_sent_all:
+                self.close()
+        self.regulate()
 
-    def begin(self, exchange: Exchange, problem: Problem | None) -> None:
-        """A request is complete."""
-        if self.is_connected:
-            self._exchange, self._is_arriving, self._waited_s = exchange, False, 0
-            self.is_last |= not self._channel.persistent
-            if problem is None:
-                exchange.attempt(self._handle, exchange)
-            else:
-                exchange.fail(problem)
+    def _take_request(self) -> Request | None:
+        """:raises Problem: the connection can't go on."""
+        request, limit = self._arriving, self.limits.request_bytes
+        if request is None:
+            request = self._arriving = take_head(self._buffer) if self._buffer else None
+            if request is None:
+                return None
+            expected = request.headers.get(b"Expect")
+            if request.length and request.length > limit and (request.length > MAX_DISCARDED_BYTES or expected):
+                raise self._too_large()
+            if expected and expected[0].lower() == b"100-continue" and request.is_modern:
+                self.send(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.take_body(self._buffer)
+        if request.size > limit:
+            request.pieces.clear()
+            if request.size > MAX_DISCARDED_BYTES:
+                raise self._too_large()
+        elif request.size > LONG_BODY_BYTES and self not in self._uploading:
+            if len(self._uploading) >= MAX_LONG_BODIES:
+                raise Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit")
+            self._uploading.add(self)
+        return request if request.is_complete else None
+
+    def _too_large(self) -> Problem:
+        limit = self.limits.request_bytes
+        return Problem(Kind.TOO_LARGE, f"the body has more than {limit} bytes; send less, or raise max_command_bytes")
+
+    def _begin(self, request: Request) -> None:
+        exchange = self._exchange = Exchange(self, request)
+        self._arriving, self._waited_s, self._is_parsing = None, 0, True
+        self.is_last |= request.is_last
+        if request.size > self.limits.request_bytes:
+            exchange.fail(self._too_large())
+        else:
+            exchange.attempt(self._handle, exchange)
+        self._is_parsing = False
 
     def head(self, status: int, media_type: str, headers: Mapping[str, str]) -> bytes:
         """Return the first lines of a response."""
@@ -383,7 +316,7 @@ class HttpConnection(Connection):
         exchange = self._exchange
         if exchange is not None and exchange.is_over and not self.is_behind:
             self._exchange = None
-            self._parse(self._channel.requestDone, exchange)
+            self._parse()
 
     def caught_up(self) -> None:
         super().caught_up()
