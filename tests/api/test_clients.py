@@ -57,6 +57,9 @@ class Shop(Machine):
         return value
 
     @query
+    def nulls(self, number: int | None = None, text: str | None = None, other: int | None = 5) -> None: ...
+
+    @query
     def moment(self, value: dt.datetime) -> dt.datetime:
         return value
 
@@ -139,6 +142,15 @@ def test_only_a_parameter_that_needs_json_has_content(document):
     first = {path[6:]: each["get"]["parameters"][0] for path, each in document["paths"].items()}
     assert {name for name, each in first.items() if "content" in each} == {"colours", "gaps", "rare"}
     assert first["optional"]["schema"] == {"type": "array", "items": {"type": "string"}}
+
+
+def test_a_parameter_is_nullable_only_if_null_means_the_same_as_leaving_it_out(document):
+    parameters = document["paths"]["/call/nulls"]["get"]["parameters"]
+    assert [jsonschema.Draft202012Validator(each["schema"]).is_valid(None) for each in parameters] == [
+        True,
+        False,
+        False,
+    ]
 
 
 def test_the_paths_of_the_document_keep_the_prefix_of_a_proxy(document):

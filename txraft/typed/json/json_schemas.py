@@ -24,6 +24,7 @@ from txraft.typed.json.json_types import (
     alternatives,
     choices_of,
     fits,
+    from_text,
     is_array,
     is_plain,
     pattern_of,
@@ -84,7 +85,10 @@ class Schemas:
         hides_empty = not parameter.is_required and parameter.default and not isinstance(array, kinds.TupleType)
         if not is_plain(parameter.kind) and (array is None or hides_empty):
             return about | {"content": {"application/json": {"schema": schema}}}
-        if others := [each for each in schema.pop("anyOf", ()) if each != {"type": "null"}]:
+        # Clients send nothing for null. So it is offered only where that means the same as `n=null`.
+        has_none = not parameter.is_required and parameter.default is None
+        is_nullable = has_none and array is None and from_text("null", parameter.kind) is None
+        if not is_nullable and (others := [each for each in schema.pop("anyOf", ()) if each != {"type": "null"}]):
             schema |= _any_of(others)
         return about | {"schema": {key: each for key, each in schema.items() if (key, each) != ("default", None)}}
 
