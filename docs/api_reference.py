@@ -297,6 +297,11 @@ def to_rst(text: str) -> list[str]:
     return lines
 
 
+def read_collections_last(app: Sphinx, env: BuildEnvironment, pages: list[str]) -> None:
+    """Order the pages. The first page that lists a name gets it, and these two also list names of other pages."""
+    pages.sort(key=lambda page: page in ("docs/api/errors", "docs/api/plugins"))
+
+
 def require_listed(app: Sphinx, env: BuildEnvironment) -> None:
     for where in sorted(where for definition, where in NEEDED.items() if definition not in LISTED):
         logger.warning("%s is in a signature of the API reference. List it on a page in docs/api", where)
@@ -323,6 +328,7 @@ def forward_names(app: Sphinx, page: str, template: str, context: object, doctre
 
 def setup(app: Sphinx) -> None:
     app.add_directive("public", Public)
+    app.connect("env-before-read-docs", read_collections_last)
     app.connect("env-check-consistency", require_listed)
     app.connect("missing-reference", link_to_other_module)
     app.connect("html-page-context", forward_names)

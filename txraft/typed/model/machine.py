@@ -90,9 +90,8 @@ class Machine:
     """
     Lets you change the class in a rolling upgrade. Raise it when you do.
 
-    In a method, `self.version` is the active version. It is lower than that of the class until all servers have the
-    class. So what a command does after `if self.version >= 2:` begins at the same moment on all servers. In a test, you
-    can set it.
+    In a method, `self.version` is the active version. A higher version becomes active together with its code, so
+    commands needn't check it. In a test, you can set it.
     """
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
