@@ -21,6 +21,6 @@ Each module with a file format also lists what a crash can leave, and what the n
 - A snapshot's digest covers two CRCs of each record, so it finds damaged and misplaced records without hashing the
   data. Replicas are compared by another digest.
 - Only the writer's thread touches these files. So while the disk hangs, the server still answers its peers, and can
-  step down.
+  step down. A server with a `Database` can't, because SQLite works on the reactor's thread.
 - `--check-config` reads the data of a running server without its lock (`peeking`).
 """
