@@ -85,6 +85,7 @@ class Schemas:
         hides_empty = not parameter.is_required and parameter.default and not isinstance(array, kinds.TupleType)
         if not is_plain(parameter.kind) and (array is None or hides_empty):
             return about | {"content": {"application/json": {"schema": schema}}}
+        schema = _with_offsets(schema)
         # Clients send nothing for null. So it is offered only where that means the same as `n=null`.
         has_none = not parameter.is_required and parameter.default is None
         is_nullable = has_none and array is None and from_text("null", parameter.kind) is None
@@ -178,6 +179,21 @@ def flat_array(kind: kinds.Type) -> Any:
     return array if items and all(is_plain(each) and not fits(None, each) for each in items) else None
 
 
+def _with_offsets(schema: Any) -> Any:
+    """Leave out the times without an offset. Go's clients would need a union for them, which suits no query string."""
+    if isinstance(schema, list):
+        return [*map(_with_offsets, schema)]
+    aware, naive = (_scalar(kinds.DateTimeType(tz=each), True) for each in (True, False))
+    found = {
+        key: _with_offsets(each) if key in ("anyOf", "items", "prefixItems") and each else each
+        for key, each in schema.items()
+    }
+    if aware in found.get("anyOf", ()):
+        forms = [each for each in found.pop("anyOf") if each != naive]
+        return _any_of(forms) | found
+    return found
+
+
 def _scalar(kind: Any, is_input: bool) -> Schema:
     limits = {key: getattr(kind, name) for name, key in _OF_NUMBERS.items() if getattr(kind, name, None) is not None}
     match kind:
@@ -210,12 +226,10 @@ def _scalar(kind: Any, is_input: bool) -> Schema:
         return schema | {"contentEncoding": "base64"}
     if isinstance(kind, kinds.DecimalType):
         return _any_of([schema, {"type": "number"}])
-    # The formats of times demand an offset. A generated client may always send one, but must read a result without it.
+    # The formats of times demand an offset.
     has_offset = getattr(kind, "tz", True)
     if has_offset is None and isinstance(kind, kinds.DateTimeType):
-        if not is_input:
-            return _any_of([_scalar(kinds.DateTimeType(tz=each), False) for each in (True, False)])
-        has_offset = True
+        return _any_of([_scalar(kinds.DateTimeType(tz=each), is_input) for each in (True, False)])
     return schema | ({"format": _FORMATS[type(kind)]} if has_offset else {})
 
 
