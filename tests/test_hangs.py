@@ -7,12 +7,16 @@ import sys
 import traceback
 from types import SimpleNamespace
 
+from twisted.internet.task import Clock
+from twisted.logger import Logger, formatEvent
+
 import txraft
 from tests.support.storage_cases import run
 from txraft.core.log import EntryKind
 from txraft.machine_extras import extras_of
 from txraft.node.state import State
-from txraft.server.hangs import call_in
+from txraft.server import hangs
+from txraft.server.hangs import Call, call_in
 from txraft.sessions.table import Opening, SessionPack
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.packs import encode_pack
@@ -69,6 +73,17 @@ def test_a_plugin_is_named_with_all_entries_of_the_batch():
     State(Plugin()).apply(run(4, [b"a", b"b", b"c"]))
     call = STACKS.pop()
     assert (call.title, call.entries, call.can_skip) == ("Plugin.apply at one of the entries 4 to 6", "4-6", True)
+
+
+def test_the_line_after_a_slow_call_keeps_the_name_from_the_first_look(monkeypatch):
+    frame, said = sys._getframe(), []
+    calls = [Call(frame, "Shop.update at entry 4", "", "4"), Call(frame, "Store.commit at entry 4", "", "4"), None]
+    monkeypatch.setattr(hangs, "call_in", lambda stack, position: calls.pop(0))
+    monkeypatch.setattr(hangs, "_log", Logger(observer=lambda event: said.append(formatEvent(event))))
+    watch = hangs.HangWatch(SimpleNamespace(raft=None, machine=Plugin()), Clock())
+    for _ in range(3):
+        watch.look(1.0)
+    assert said == ["Shop.update at entry 4 took about 3 s; the server waited for it"]
 
 
 def test_code_outside_of_the_state_machine_is_not_blamed():

@@ -204,7 +204,8 @@ class HangWatch:
         if call is None or (self._call is not None and call.frame is not self._call.frame):
             self._end_call(0.0)
             return
-        self._call = call
+        # The first look names the call. The last one may only find its end, such as the commit of its SQL.
+        self._call = self._call or call
         if self._running_s >= (self._warned_s + REPEAT_S if self._warned_s else WARN_S):
             self._warned_s = self._running_s
             self._warn(call)
