@@ -117,7 +117,13 @@ def test_a_read_waits_for_an_entry_that_followers_may_have_applied():
     flush(leader)
     answer(leader, "2", 2, round=1)
     leader.step("3", AppendEntriesResponse(2, 1, 3, shared_index=3))
-    assert (leader.commit_index, leader.ready().reads) == (2, [(7, 3)])
+    # The next leader may lack that entry, so the read stays here until it is committed.
+    assert (leader.commit_index, leader.ready().reads) == (2, [])
+    propose(leader, [b"b"])
+    flush(leader)
+    leader.step("3", AppendEntriesResponse(2, 1, 4, shared_index=4))
+    answer(leader, "2", 3, round=1)
+    assert (leader.commit_index, leader.ready().reads) == (3, [(7, 3)])
 
 
 def test_a_read_that_began_before_a_change_of_the_members_sees_what_was_committed_then():

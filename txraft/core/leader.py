@@ -312,7 +312,7 @@ class Leader(Role):
         raft, reads = self.raft, self.reads
         rounds = {server_id: progress.confirmed_round for server_id, progress in self.progress.items()}
         rounds[raft.server_id] = reads.round
-        if done := reads.confirmed(committed_index(raft.memberships.current, rounds.__getitem__)):
+        if done := reads.confirmed(committed_index(raft.memberships.current, rounds.__getitem__), raft.commit_index):
             raft.confirmed_reads += done
             self._quick = self._quick or [
                 server_id for server_id, progress in self.progress.items() if progress.confirmed_round == reads.round

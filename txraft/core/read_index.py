@@ -15,7 +15,7 @@ class ReadQueue:
     numbered within a term, so that an old answer never confirms a newer read.
     """
 
-    __slots__ = ("min_index", "read_index", "round", "under_way", "waiting")
+    __slots__ = ("_confirmed_index", "min_index", "read_index", "round", "under_way", "waiting")
 
     def __init__(self) -> None:
         self.round = 0
@@ -29,6 +29,8 @@ class ReadQueue:
         They do so when a quorum of them has shared it (`Follower.share`). One of these servers is in the quorum that
         confirms a later read, and its answer names the entry. Mostly the leader has committed it long before.
         """
+        self._confirmed_index = 0
+        """The index for the reads in `under_way`, once a quorum has answered their round. 0 until then."""
         self.waiting: list[int] = []
         """The ids of the reads that wait for the next round."""
         self.under_way: list[int] = []
@@ -50,16 +52,20 @@ class ReadQueue:
         self.round += 1
         return self.round
 
-    def confirmed(self, round_: int) -> list[tuple[int, int]]:
+    def confirmed(self, round_: int, commit_index: int) -> list[tuple[int, int]]:
         """
         Return the reads that are confirmed now that a quorum has answered `round_`, each only once.
 
-        They are pairs of read id and index. Answer a read when the state machine has applied that index.
+        They are pairs of read id and index. Answer a read when the state machine has applied that index. The index
+        is committed. Otherwise the next leader might never have such an entry, and the reads would wait for ever.
         """
         if round_ < self.round or not self.under_way:
             return []
-        reads, self.under_way = self.under_way, []
-        index = self.read_index if self.read_index >= self.min_index else self.min_index
+        index = self._confirmed_index or (self.read_index if self.read_index >= self.min_index else self.min_index)
+        if index > commit_index:
+            self._confirmed_index = index
+            return []
+        reads, self.under_way, self._confirmed_index = self.under_way, [], 0
         return [(read_id, index) for read_id in reads]
 
     def drop(self) -> list[int]:
