@@ -120,3 +120,28 @@ def test_a_leader_that_loses_its_followers_soon_after_a_slow_command_steps_down_
     for server_id in followers:
         cluster.crash(server_id)
     assert cluster.run_until(lambda: cluster.node(leader_id).raft.leader_id is None, FAILOVER_S)
+
+
+def test_the_requests_at_a_follower_outlast_a_command_that_is_longer_than_forward_timeout():
+    cluster, leader_id, followers = led()
+    slow_down(cluster, **{leader_id: 9.0}, **dict.fromkeys(followers, 8.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(0.04)
+    outcomes = propose(cluster, followers[0], b"quick")
+    cluster.node(followers[0]).read(b"").addBoth(outcomes.append)
+    cluster.run(10)
+    assert [hasattr(outcome, "check") for outcome in outcomes] == [False, False]
+
+
+def test_a_follower_with_a_backlog_of_slow_commands_votes_when_its_leader_dies():
+    cluster, leader_id, (behind_id, _) = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 0.1))
+    cluster.pause(behind_id)
+    for _ in range(100):
+        propose(cluster, leader_id, SLOW)
+        cluster.run(0.15)
+    cluster.resume(behind_id)
+    cluster.run(1)
+    cluster.crash(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, 3)
+    assert cluster.node(behind_id).raft.applied_index < 100

@@ -485,7 +485,7 @@ class Config:
         MILLISECONDS,
         "5000",
         "How long a server that isn't the leader tries to answer a request with the leader's help. This includes the "
-        "time until there is a leader. Then the request fails.",
+        "time until there is a leader. Then the request fails, unless it waits for a slow command.",
     )
     stop_timeout: int = key(
         MILLISECONDS,

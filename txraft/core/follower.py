@@ -42,6 +42,8 @@ class Follower(Role):
         self.leader_id = leader_id
         self.elapsed_ticks = 0
         """Ticks since the leader's last message, since this server last voted, or since it asked who leads."""
+        self.busy_ticks = 0
+        """How long slow commands took since the leader's last message. `elapsed_ticks` doesn't count that time."""
         self.is_left = False
         """Whether the leader has been silent for an election timeout. Only servers that aren't members notice this."""
         self.timeout_ticks = raft.election_timeout()
@@ -166,6 +168,7 @@ class Follower(Role):
         self.leader_id = sender
         self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
         self.elapsed_ticks = 0
+        self.busy_ticks = 0
         self.is_left = False
         if raft.patience.ticks:
             raft.patience.heard()

@@ -27,9 +27,15 @@ class Patience:
         self.ticks = self._age_ticks = 0
         self._settle_ticks, self._max_ticks = heartbeat_ticks, MAX_TIMEOUTS * max_election_ticks
 
-    def begin(self, busy_ticks: int) -> None:
-        """Note that this server has just been busy with one entry for this long."""
-        self.ticks, self._age_ticks = max(self.ticks, min(FACTOR * busy_ticks, self._max_ticks)), 0
+    def begin(self, busy_ticks: int, waited_ticks: int = 0) -> None:
+        """
+        Note that this server has just been busy with one entry for this long.
+
+        :param waited_ticks: how long earlier entries took since it last heard the others. Without that, a follower with
+            a backlog of slow commands would excuse a dead leader until it has applied them all.
+        """
+        ticks = min(FACTOR * busy_ticks, self._max_ticks) - waited_ticks
+        self.ticks, self._age_ticks = max(self.ticks - busy_ticks, ticks, 0), 0
 
     def tick(self) -> None:
         """Count a tick. Call this only while `ticks` are left."""

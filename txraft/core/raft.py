@@ -389,10 +389,13 @@ class Raft:
 
     def was_busy(self, ticks: int) -> None:
         """Say that applying entries has just kept this server from all other work for this long. See `Patience`."""
-        if self.role.leader_id is not None:
+        role = self.role
+        if isinstance(role, Leader):
             self.patience.begin(ticks)
-        if isinstance(self.role, Leader):
-            self.role.send_heartbeat()
+            role.send_heartbeat()
+        elif isinstance(role, Follower) and role.leader_id is not None:
+            self.patience.begin(ticks, role.busy_ticks)
+            role.busy_ticks += ticks
 
     def tick(self) -> None:
         """One tick has passed; a long pause is one tick, too. If `has_news` is false now, there is nothing to do."""

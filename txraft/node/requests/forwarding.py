@@ -303,6 +303,9 @@ class Forwarder:
 
     def _patience(self, raft: Raft) -> float:
         """Return the time to compare deadlines with. A server that stops doesn't wait for a new leader."""
+        if raft.patience.ticks:
+            # The time went to a slow command, and the leader may still be in it.
+            return -inf
         is_hopeless = self._server.phase is not Phase.RUNNING and raft.leader_id is None
         return inf if is_hopeless else self._clock.seconds()
 
