@@ -22,6 +22,7 @@ from tests.support.core_text import (
     tick,
 )
 from txraft.core.errors import InvalidMessage, NotLeading, TwoHistories, UncommittedFull
+from txraft.core.leader import NOTICES_TO_ALL
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.raft import RaftSettings
 from txraft.formats.codec import encode_message
@@ -154,12 +155,13 @@ class TestLeader:
         leader = make_leader()
         answer(leader, "2", 2)
         answer(leader, "3", 2)
-        for command in (b"a", b"b"):
-            leader.leader().await_commit("3", propose(leader, [command]))
+        for _ in range(NOTICES_TO_ALL + 2):
+            leader.leader().await_commit("3", propose(leader, [b"a"]))
         flush(leader)
-        for index in (3, 4):
+        for index, told in enumerate(["23"] * NOTICES_TO_ALL + ["3", "3"], 3):
             answer(leader, "2", index)
-            assert [(receiver, message.leader_commit) for receiver, message in flush(leader)] == [("3", index)]
+            notices = [(receiver, message.leader_commit) for receiver, message in flush(leader)]
+            assert notices == [(receiver, index) for receiver in told]
         assert flush(leader) == []
 
     def test_a_new_leader_sends_a_no_op_at_once(self):

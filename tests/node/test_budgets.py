@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from txraft.core.leader import NOTICES_TO_ALL
 from txraft.core.messages import AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
@@ -152,7 +153,8 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
 def test_a_forwarded_write_costs_seven_frames():
     """Propose and Proposed, entries and an answer for each follower, and the notice of the commit."""
     cluster, nodes = quiet_cluster()
-    one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
+    # The first notices after a heartbeat go to both followers.
+    one_by_one(cluster, lambda: nodes[1].propose(b""), NOTICES_TO_ALL)
     cluster.network.frames.clear()
     one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
     assert sum(cluster.network.frames.values()) == 7

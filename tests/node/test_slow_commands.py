@@ -122,6 +122,22 @@ def test_a_leader_that_loses_its_followers_soon_after_a_slow_command_steps_down_
     assert cluster.run_until(lambda: cluster.node(leader_id).raft.leader_id is None, FAILOVER_S)
 
 
+@pytest.mark.parametrize("is_one_down", [False, True])
+def test_followers_without_a_quorum_of_their_own_run_a_slow_command_with_the_leader(is_one_down):
+    cluster, leader_id, followers = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 2.0))
+    if is_one_down:
+        cluster.crash(followers[0])
+    asked_id = leader_id if is_one_down else followers[0]
+    for _ in range(20):
+        propose(cluster, asked_id, b"quick")
+        cluster.run(0.03)
+    propose(cluster, asked_id, SLOW)
+    cluster.run(1)
+    assert {node.raft.leader_id for node in cluster.running()} == {leader_id}
+    require_no_election(cluster, leader_id, 1.2)
+
+
 def test_the_requests_at_a_follower_outlast_a_command_that_is_longer_than_forward_timeout():
     cluster, leader_id, followers = led()
     slow_down(cluster, **{leader_id: 9.0}, **dict.fromkeys(followers, 8.0))

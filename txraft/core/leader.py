@@ -35,6 +35,14 @@ from txraft.core.snapshot import SnapshotProgress
 if TYPE_CHECKING:
     from txraft.core.raft import Raft
 
+NOTICES_TO_ALL = 4
+"""
+Between two heartbeats, all peers are told of this many commits at once, if they couldn't learn of them otherwise.
+
+Followers need a quorum of their own to commit a slow command (`Follower.share`). They may lack it if a voter is down,
+or if one was told because its clients wait, and is busy by then. The limit spares a cluster under load.
+"""
+
 
 class Leader(Role):
     """
@@ -63,6 +71,10 @@ class Leader(Role):
         self._check_elapsed_ticks = 0
         self._heartbeat_elapsed_ticks = 0
         self._heartbeat_due = True
+        self._awaited_index = 0
+        """The last entry that a peer's clients wait for."""
+        self._notices_to_all = 0
+        """How many of `NOTICES_TO_ALL` were sent since the last regular heartbeat."""
         self._quick: Sequence[str] = ()
         """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
         self._prepared: dict[tuple[int, int], AppendEntries] = {}
@@ -146,7 +158,7 @@ class Leader(Role):
         self._quick = ()
         self._heartbeat_elapsed_ticks += 1
         if self._heartbeat_elapsed_ticks >= settings.heartbeat_ticks:
-            self._heartbeat_elapsed_ticks = 0
+            self._heartbeat_elapsed_ticks = self._notices_to_all = 0
             self._heartbeat_due = True
         self._check_elapsed_ticks += 1
         if self._check_elapsed_ticks >= settings.max_election_ticks:
@@ -201,6 +213,7 @@ class Leader(Role):
     def await_commit(self, server_id: str, index: int) -> None:
         """Tell a peer at once when the entry at `index` is committed, and not with the next heartbeat."""
         if server_id in self.progress:
+            self._awaited_index = index
             self.progress[server_id].awaited += (index,)
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
@@ -258,6 +271,11 @@ class Leader(Role):
         index = committed_index(raft.memberships.current, matches.__getitem__)
         if index > raft.commit_index and raft.log.term(index) == raft.term:
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
+            if (
+                self.silent_voters or raft.commit_index < self._awaited_index
+            ) and self._notices_to_all < NOTICES_TO_ALL:
+                self._notices_to_all += 1
+                self._heartbeat_due = True
             raft.commit_to(index)
 
     # -- output
