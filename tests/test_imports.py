@@ -39,7 +39,7 @@ RULES = {
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors fingerprint interfaces machine_extras seams sessions unfinished util",
     "node.snapshots.forking": "errors",
-    "monitoring": "__version__ core interfaces machine_extras seams node util",
+    "monitoring": "__version__ compat core interfaces machine_extras seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "sessions util",

@@ -6,6 +6,8 @@ Today's code passes an enum or a type instead. Don't change these texts: they ar
 
 from __future__ import annotations
 
+import re
+
 from txraft.seams import CONNECTING, ITransport, LinkDiagnosis, LinkState
 
 
@@ -40,3 +42,39 @@ def lacks_route(code: str, message: str) -> bool:
 def lacks_field(code: str, message: str, field: str) -> bool:
     """Return whether an error of an admin port means that its release doesn't have this field of the request."""
     return code == "bad_request" and field in message
+
+
+def private_in_migration(problem: str) -> str:
+    """Return the exception in the problem of a migration, which logs and snapshots store as "on SERVER: EXCEPTION"."""
+    return problem.partition(": ")[2] if problem.startswith("on ") else ""
+
+
+DIGEST_FAILED = "its digest failed: "
+"""In the stored problem of a comparison, the exception follows these words."""
+
+
+def private_in_comparison(problems: str) -> str:
+    """Return the rest of a text with stored problems of a comparison, from the first exception on."""
+    return problems.partition(DIGEST_FAILED)[2]
+
+
+_BEFORE_PRIVATE = {
+    "migration_failed": r" failed on \S+: ",
+    "snapshot_failed": "The last one failed: ",
+    "check_failed": " has failed with ",
+    "failed": "This server has failed: ",
+    # These two pass on the failure of another server.
+    "link_down": r" \((?=[^a-z])",
+    "learner_down": r" \((?=[^a-z])",
+}
+
+
+def private_in_finding(code: str, sentence: str) -> str:
+    """Return `Reason.private` for a finding in a report of 0.3 or 0.4: all from where an exception may begin."""
+    found = re.search(_BEFORE_PRIVATE[code], sentence) if code in _BEFORE_PRIVATE else None
+    return sentence[found.end() :] if found else ""
+
+
+def private_in_absence(why: str, detail: str) -> str:
+    """Return `Absence.private` for a report of 0.3 or 0.4."""
+    return detail if why == "stopped by itself" else ""

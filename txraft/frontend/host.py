@@ -251,7 +251,8 @@ class Host(MultiService):
                     raise TypeError(f"expected a list of Reason, not {found!r:.60}")
             except Exception as error:
                 name = getattr(check, "__qualname__", type(check).__name__)
-                return [Reason("check_failed", f"The plugin's check {name} has failed with {error!r}. Fix the plugin.")]
+                sentence = f"The plugin's check {name} has failed with {error!r}. Fix the plugin."
+                return [Reason("check_failed", sentence, private=repr(error))]
             return found
 
         self._node.checks.append(reasons)

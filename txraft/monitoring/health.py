@@ -102,7 +102,9 @@ class Health:
         self._warnings = warnings
         self._began = self._looked = seconds()
         self._received: dict[str, tuple[float, ServerReport]] = {}
-        self._failures: dict[str, str] = {}
+        self._last_reports: dict[str, ServerReport] = {}
+        self._known: dict[str, ServerReport] = {}
+        """The reports that the last look has judged."""
         self._grace = _Grace()
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
@@ -118,7 +120,7 @@ class Health:
         raft, report = self.node.raft, reports.decode(payload)
         if raft is None or report is None or sender not in raft.membership.members:
             return
-        self._failures[sender] = report.failure
+        self._last_reports[sender] = report
         if report.failure or report.findings or report.down:
             self._calm = None
         if not report.failure:
@@ -136,8 +138,7 @@ class Health:
         self._note_leader(status, known.get(status.leader_id or ""), now)
         self.own = known[own_id] = self._report(status, reasons, now)
         self._looked = now
-        raft = self.node.raft
-        verdict = judge(own_id, raft.membership if raft else Membership("", ()), known, self.node.deployments.outlook)
+        self._known, verdict = known, self._judge(known)
         leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
         self.leaders = known.get(leader_id or "")
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
@@ -147,6 +148,15 @@ class Health:
             own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers, status.machine
         )
 
+    def public_verdict(self) -> Verdict:
+        """Return the verdict of the last look, without the texts that may contain users' data."""
+        return self._judge({server_id: reports.public(report) for server_id, report in self._known.items()})
+
+    def _judge(self, known: Mapping[str, ServerReport]) -> Verdict:
+        node = self.node
+        membership = node.raft.membership if node.raft else Membership("", ())
+        return judge(node.settings.server_id, membership, known, node.deployments.outlook)
+
     def stays_calm(self) -> bool:
         """Return whether all was well at the last look, and a glance finds no change. That stands in for a look."""
         if self._calm is None or self._calm != self.node.inspector.glance():
@@ -155,9 +165,9 @@ class Health:
         return True
 
     def ready(self) -> str:
-        """Return why this server can't serve clients; empty if it can."""
+        """Return why this server can't serve clients; empty if it can. Anybody may ask, so it has no users' data."""
         health = self.look()
-        for problem in health.verdict.problems:
+        for problem in self.public_verdict().problems if health.verdict.problems else ():
             is_down = problem.code == "voters_down"
             if problem.code == "no_majority" or (
                 health.server_id in problem.server_ids and (problem.is_out or is_down)
@@ -232,8 +242,9 @@ class Health:
         why = _why_down(link)
         if link.state is LinkState.REFUSED:
             return Absence(why, for_s, _as_sentence(member.link))
-        if failure := self._failures.get(member.server_id):
-            return Absence("stopped by itself", for_s, _as_sentence(failure))
+        if (last := self._last_reports.get(member.server_id)) and last.failure:
+            detail = _as_sentence(last.failure)
+            return Absence("stopped by itself", for_s, detail, "" if last.is_failure_public else detail)
         return Absence(why, for_s)
 
     def _slow_reasons(self, status: NodeStatus, down: Mapping[str, Absence], now: float) -> Iterator[Reason]:
@@ -243,12 +254,13 @@ class Health:
                 continue
             absence = self._absence(member, 0)
             server_id, why = member.server_id, absence.detail.rstrip(".") or absence.why
+            private = why if absence.private else ""
             if member.role in VOTING:
                 sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
-                yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S)
+                yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S, private=private)
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."
-                yield Reason("learner_down", sentence, server_id, is_out=True, grace_s=1.0)
+                yield Reason("learner_down", sentence, server_id, is_out=True, grace_s=1.0, private=private)
         if self._goal is not None and now - self._goal[1] >= USUAL_WAIT_S:
             yield Reason("lagging", f"This server is {rough(now - self._goal[1])} behind the leader.")
         if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:

@@ -12,7 +12,8 @@ from twisted.logger import Logger, LogLevel
 
 from txraft.monitoring import reports
 from txraft.monitoring.health import ClusterHealth, Health
-from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE
+from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE, Verdict
+from txraft.node.diagnosis.reason import private_in_failure
 from txraft.node.diagnosis.status import VOTING
 from txraft.util.clock import Periodic
 
@@ -60,10 +61,15 @@ class Event:
 
 @attrs.define
 class History:
-    """The last samples and events since this server started, the oldest first."""
+    """
+    The last samples and events since this server started, the oldest first.
+
+    :ivar public_events: the same events, without the texts that may contain users' data.
+    """
 
     samples: deque[Sample] = attrs.field(factory=lambda: deque(maxlen=KEPT_SAMPLES))
     events: deque[Event] = attrs.field(factory=lambda: deque(maxlen=KEPT_EVENTS))
+    public_events: deque[Event] = attrs.field(factory=lambda: deque(maxlen=KEPT_EVENTS))
 
 
 class Monitor(Periodic):
@@ -91,10 +97,14 @@ class Monitor(Periodic):
         super().startService()
         node = self._health.node
         node.on_report = self._health.receive
-        node.on_failing = lambda error: node.send_report(reports.encode(reports.ServerReport(failure=str(error))))
+        node.on_failing = self._send_failure
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
         self._note("start", f"{node.settings.server_id} started.")
+
+    def _send_failure(self, error: BaseException) -> None:
+        report = reports.ServerReport(failure=str(error), is_failure_public=not private_in_failure(error))
+        self._health.node.send_report(reports.encode(report))
 
     def _look_safely(self) -> None:
         try:
@@ -151,8 +161,10 @@ class Monitor(Periodic):
             lag = max((lag for server_id, lag in report.lags.items() if server_id not in report.down), default=0)
             self._history.samples.append(Sample(now, report.writes_per_s, report.latency_s, lag))
 
-    def _note(self, kind: str, sentence: str) -> None:
-        self._history.events.append(Event(self._wall_s(), kind, sentence))
+    def _note(self, kind: str, sentence: str, public: str = "") -> None:
+        now = self._wall_s()
+        self._history.events.append(Event(now, kind, sentence))
+        self._history.public_events.append(Event(now, kind, public or sentence))
 
     def _changes(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
         """Yield the kind and the sentence of each event since the last look."""
@@ -193,10 +205,14 @@ class Monitor(Periodic):
             # A server that waits to be added, or was removed, is no outage.
             is_outage = verdict.state == UNAVAILABLE and verdict.failures_survived is not None
             level = LogLevel.error if is_outage else LogLevel.warn
-        text = " ".join([verdict.summary, *(problem.sentence for problem in verdict.problems[1:])])
+        text = _in_full(verdict)
         codes = [problem.code for problem in verdict.problems]
         self._log.emit(level, "{text}", text=text, verdict=verdict.state, problems=codes)
-        self._note(verdict.state, text)
+        self._note(verdict.state, text, _in_full(self._health.public_verdict()))
+
+
+def _in_full(verdict: Verdict) -> str:
+    return " ".join([verdict.summary, *(problem.sentence for problem in verdict.problems[1:])])
 
 
 def _place(role: str) -> str:

@@ -3,6 +3,8 @@ What a server tells its peers about itself, so that each of them can show the wh
 
 A report travels as JSON in a `Report` message, on the links that Raft uses. So it needs no access to other admin ports.
 A reader ignores fields that it doesn't know. A later release may add fields, with defaults.
+
+Texts travel whole, since each server shows them to operators. Further fields say which parts may contain users' data.
 """
 
 from __future__ import annotations
@@ -12,7 +14,8 @@ from collections.abc import Iterable
 import attrs
 import msgspec
 
-from txraft.node.diagnosis.reason import Reason
+from txraft.compat.sentences import private_in_absence, private_in_finding
+from txraft.node.diagnosis.reason import Reason, hide, private_span
 
 MAX_REPORT_BYTES = 1 << 18
 MAX_SENTENCE = 1000
@@ -24,7 +27,14 @@ def _sendable(text: str) -> str:
 
 def _sendable_reasons(reasons: Iterable[Reason]) -> tuple[Reason, ...]:
     # Without `grace_s`, which is over. The verdict merges equal reasons of several servers.
-    return tuple(Reason(each.code, _sendable(each.sentence), each.server_id, each.is_out) for each in reasons)
+    return tuple(map(_sendable_reason, reasons))
+
+
+def _sendable_reason(reason: Reason) -> Reason:
+    # The cut may go through the private part.
+    sentence = _sendable(reason.sentence)
+    private = sentence[private_span(reason.sentence, reason.private)]
+    return Reason(reason.code, sentence, reason.server_id, reason.is_out, private=private)
 
 
 @attrs.frozen
@@ -33,11 +43,13 @@ class Absence:
     Why a voter counts as down, such as "connection refused", and for how long the reporting server has known it.
 
     :ivar detail: the error, if the voter has stopped by itself or is refused. Then a restart is no remedy.
+    :ivar private: `detail`, if that may contain users' data; else empty.
     """
 
     why: str = attrs.field(converter=_sendable)
     for_s: float
     detail: str = attrs.field(default="", converter=_sendable)
+    private: str = attrs.field(default="", converter=_sendable)
 
 
 @attrs.frozen(kw_only=True)
@@ -52,6 +64,7 @@ class ServerReport:
     :ivar writes_per_s: proposals that this server answered in the last second. A leader answers all of the cluster's.
     :ivar latency_s: the mean time of these proposals; None if there were none.
     :ivar failure: why the server stops by itself. Only its last report has that, and nothing else.
+    :ivar is_failure_public: whether `failure` is known to contain no users' data.
     """
 
     term: int = 0
@@ -66,6 +79,20 @@ class ServerReport:
     writes_per_s: float = 0.0
     latency_s: float | None = None
     failure: str = attrs.field(default="", converter=_sendable)
+    is_failure_public: bool = False
+
+
+class _Marks(msgspec.Struct):
+    """Releases 0.3 and 0.4 lack this field of a report, and don't say what is private."""
+
+    marks_private: bool = False
+
+
+def public(report: ServerReport) -> ServerReport:
+    """Return a report for a verdict that has no users' data."""
+    findings = tuple(attrs.evolve(each, sentence=hide(each.sentence, each.private)) for each in report.findings)
+    down = {name: attrs.evolve(each, detail=hide(each.detail, each.private)) for name, each in report.down.items()}
+    return attrs.evolve(report, findings=findings, down=down)
 
 
 def encode(report: ServerReport) -> bytes:
@@ -73,7 +100,7 @@ def encode(report: ServerReport) -> bytes:
     fields = msgspec.to_builtins(report)
     for finding in fields["findings"]:
         del finding["grace_s"]
-    return msgspec.json.encode(fields)
+    return msgspec.json.encode(fields | {"marks_private": True})
 
 
 def decode(payload: bytes) -> ServerReport | None:
@@ -81,6 +108,13 @@ def decode(payload: bytes) -> ServerReport | None:
     if len(payload) > MAX_REPORT_BYTES:
         return None
     try:
-        return msgspec.json.decode(payload, type=ServerReport)
+        report = msgspec.json.decode(payload, type=ServerReport)
+        return report if msgspec.json.decode(payload, type=_Marks).marks_private else _marked(report)
     except (ValueError, RecursionError, msgspec.DecodeError):
         return None
+
+
+def _marked(old: ServerReport) -> ServerReport:
+    findings = tuple(attrs.evolve(each, private=private_in_finding(each.code, each.sentence)) for each in old.findings)
+    down = {key: attrs.evolve(it, private=private_in_absence(it.why, it.detail)) for key, it in old.down.items()}
+    return attrs.evolve(old, findings=findings, down=down)

@@ -192,7 +192,8 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
         for finding in report.findings:
             is_known = finding.code in _FOLLOW_FROM_DOWN and finding.server_id in down
             if not is_known and (sender == own_id or finding.code not in _ONLY_OWN):
-                said.setdefault(finding, []).append(sender)
+                # Each release marks the private part in its own way.
+                said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
     # A server's own word about itself is more exact than the leader's.
     own_word = {(each.code, sender) for each, senders in said.items() if not each.server_id for sender in senders}
     stopped = {sender for each, senders in said.items() if each.is_out and not each.server_id for sender in senders}

@@ -15,6 +15,7 @@ from typing import Any, is_typeddict
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.python.failure import Failure
 from twisted.web.http import Request
 
 from txraft.admin import answers
@@ -23,16 +24,18 @@ from txraft.admin.http.endpoints import (
     AnyResponse,
     Endpoint,
     FileResponse,
+    is_monitor,
     json_problem,
     json_response,
     properties_of,
     read_json,
     read_query,
-    visible_to,
 )
 from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.problems import KINDS_BY_CODE
+from txraft.errors import Stopped
 from txraft.monitoring.health import ClusterHealth
+from txraft.node.diagnosis.reason import hide, private_in_failure
 from txraft.node.snapshots.keeper import HeldSnapshot
 
 Handle = Callable[[Operations, dict[str, Any]], Any]
@@ -472,8 +475,17 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
         values = read_query(request, route.parameters)
         if route.body is not None:
             values |= read_json(request, route.body)
-        answer = maybeDeferred(route.handle, operations, values)
-        return answer.addCallback(lambda value: route.respond(visible_to(request, value)))
+        if not is_monitor(request):
+            return maybeDeferred(route.handle, operations, values).addCallback(route.respond)
+        answer = maybeDeferred(route.handle, operations.for_monitoring(), values)
+        return answer.addCallbacks(route.respond, hide_failure)
+
+    def hide_failure(failure: Failure) -> Failure:
+        # A server that has stopped by itself refuses requests with the text of its failure.
+        private = private_in_failure(operations.node.failure)
+        if private and private in failure.getErrorMessage():
+            raise Stopped(hide(failure.getErrorMessage(), private))
+        return failure
 
     return Endpoint(route.method, route.path, handle, json_problem)
 

@@ -20,7 +20,6 @@ from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
-from txraft.node.deployments.migrations import without_exception
 from txraft.seams import ISnapshotReader
 from txraft.util.duplicates import DuplicateName, require_unique_names
 
@@ -88,6 +87,11 @@ class Endpoint:
 # -- reading requests
 
 
+def is_monitor(request: Request) -> bool:
+    """Return whether the client has only the token for monitoring, so that it may see no users' data."""
+    return getattr(request, "is_monitor", False)
+
+
 def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
     """
     Return the query parameters of `request`, with defaults for absent ones.
@@ -104,7 +108,7 @@ def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]
         found[name] = _convert(text, parameters[name]["type"])
     values = checked(found, fields)
     for name in found:
-        if values[name] and parameters[name].get("x-returns-data") and getattr(request, "is_monitor", False):
+        if values[name] and parameters[name].get("x-returns-data") and is_monitor(request):
             raise Forbidden(f"{name}: the token is for monitoring only; use the one in admin_token_file")
     return values
 
@@ -252,17 +256,6 @@ def _decode(parameters: Mapping[bytes, list[bytes]]) -> dict[str, str]:
 
 
 # -- writing responses
-
-
-def visible_to(request: Request, answer: Any) -> Any:
-    """Return an answer of `Operations`. A client that may only monitor doesn't get a failed migration's exception."""
-    if not getattr(request, "is_monitor", False):
-        return answer
-    if isinstance(answer, dict):
-        return {name: visible_to(request, each) for name, each in answer.items()}
-    if isinstance(answer, list | tuple):
-        return [visible_to(request, each) for each in answer]
-    return without_exception(answer) if isinstance(answer, str) else answer
 
 
 def json_response(value: object, code: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Response:

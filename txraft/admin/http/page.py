@@ -19,7 +19,7 @@ from twisted.web.http import Request
 from twisted.web.template import Element, Tag, XMLString, flattenString, renderer, tags
 
 from txraft.admin.cli.tables import duration
-from txraft.admin.http.endpoints import Endpoint, Response, read_query, text_problem, visible_to
+from txraft.admin.http.endpoints import Endpoint, Response, is_monitor, read_query, text_problem
 from txraft.admin.http.schema import LogPage
 from txraft.admin.operations.operations import Answer, Operations
 
@@ -40,7 +40,7 @@ def page_endpoints(operations: Operations) -> list[Endpoint]:
 
     def log(request: Request) -> Deferred[Response]:
         query = read_query(request, LogPage)
-        status = visible_to(request, operations.status())
+        status = (operations.for_monitoring() if is_monitor(request) else operations).status()
         flat: Deferred[bytes] = flattenString(None, _LogPage(status, operations.log(**query), query))
         return flat.addCallback(lambda body: Response(200, _HTML, b"<!DOCTYPE html>\n" + body + b"\n"))
 

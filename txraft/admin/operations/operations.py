@@ -7,6 +7,7 @@ Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.
 
 from __future__ import annotations
 
+import copy
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,7 +31,7 @@ from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.frontend import Host
-from txraft.monitoring.health import Health
+from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, NodeStatus, RaftNode
@@ -117,6 +118,20 @@ class Operations:
         self._read_server_id = read_server_id or self._with_our_port
         self._seconds = seconds
         self._began = seconds()
+        self._is_public = False
+
+    def for_monitoring(self) -> Operations:
+        """Return operations whose status, health and history lack the texts that may contain users' data."""
+        public = copy.copy(self)
+        public._is_public = True
+        return public
+
+    def _status(self) -> NodeStatus:
+        return self.node.inspector.public_status() if self._is_public else self.node.status()
+
+    def _look(self) -> ClusterHealth:
+        health = self.health.look()
+        return attrs.evolve(health, verdict=self.health.public_verdict()) if self._is_public else health
 
     # -- look
 
@@ -132,7 +147,7 @@ class Operations:
 
     def status(self) -> Answer:
         """Return `answers.Status`: the fields of `NodeStatus`, and a few more."""
-        status = attrs.asdict(self.node.status())
+        status = attrs.asdict(self._status())
         uptime_s = self._seconds() - self._began
         return status | {
             "waiting_for": [*status["waiting_for"], *self._warnings()],
@@ -141,17 +156,18 @@ class Operations:
             "uptime_s": uptime_s,
             "refused_names": sorted(self._refused_names()),
             "hand_over_to": status["transfer_to"],
-            "verdict": attrs.asdict(self.health.look().verdict),
+            "verdict": attrs.asdict(self._look().verdict),
         }
 
     def cluster_health(self) -> Answer:
         """Return the fields of `ClusterHealth`: the verdict, and the state of each member."""
-        return attrs.asdict(self.health.look())
+        return attrs.asdict(self._look())
 
     def recent(self) -> Answer:
         """Return `answers.History`. Its `now_s` is this server's time in seconds since 1970."""
         history = self.history
-        return as_answer(answers.History(now_s=time.time(), samples=[*history.samples], events=[*history.events]))
+        events = history.public_events if self._is_public else history.events
+        return as_answer(answers.History(now_s=time.time(), samples=[*history.samples], events=[*events]))
 
     def members(self) -> list[Answer]:
         """Return an `answers.Member` for each member that this server knows. Empty if it isn't part of a cluster."""
@@ -181,7 +197,7 @@ class Operations:
 
     def why(self) -> list[str]:
         """Return a sentence for everything that blocks this server, or soon will. Empty if it is healthy."""
-        return [*self.node.status().waiting_for, *self._warnings()]
+        return [*self._status().waiting_for, *self._warnings()]
 
     def progress(self) -> Answer:
         """Return `answers.Progress` for a pending change. Only the leader has any."""

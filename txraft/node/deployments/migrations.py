@@ -14,7 +14,6 @@ a result is about one entry of the log.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
@@ -23,6 +22,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.messages import Report
@@ -339,7 +339,7 @@ class Migrations:
         # While a correction or a rollback is on its way through the cluster, the failure is no news.
         is_changing = any(note and note.offer != switching.offer for note in self._members(raft).values())
         if switching.problem and not is_changing:
-            return Reason("migration_failed", _failed(switching))
+            return Reason("migration_failed", _failed(switching), private=private_in_migration(switching.problem))
         if lacking := self._lacking(raft, switching):
             why = f"until {', '.join(lacking)} runs the same code and the same release of txraft as this server"
         else:
@@ -352,12 +352,6 @@ def _failed(switching: Switching) -> str:
         f"The {switching.title} failed {switching.problem}. The old version goes on, and its state is unchanged. "
         "Deploy a corrected method or the old file. Or remove the cause, and run `raftctl migrate`."
     )
-
-
-def without_exception(text: str) -> str:
-    """Return a text that may end with the sentences of `_failed`, without the exception. That may quote the state."""
-    found = re.search(r"The migration of \S+ from version \d+ to \d+ failed on \S+(?=: )", text)
-    return f"{text[: found.end()]}. The servers' logs say why." if found else text
 
 
 def _can_go(switching: Switching) -> str:

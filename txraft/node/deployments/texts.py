@@ -63,7 +63,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:
-        return Reason("code_differs", _difference(found), is_out=True)
+        return Reason("code_differs", _difference(found), is_out=True, private=found.why_no_copy)
     return Reason("confirming", _confirming(facts, found), is_out=True)
 
 
@@ -78,7 +78,7 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
         return None
     if facts.doubt is Doubt.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
         return Reason("past_unconfirmed", _awaiting_libraries(facts, found), is_out=True)
-    return Reason("past_unconfirmed", _refusal(facts, found), is_out=True)
+    return Reason("past_unconfirmed", _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip("."))
 
 
 def changes(own: Code | None, active: Activate) -> str:

@@ -9,13 +9,13 @@ import attrs
 
 from txraft import __version__
 from txraft.compat.renamed import also_takes
-from txraft.compat.sentences import diagnose_link
+from txraft.compat.sentences import diagnose_link, private_in_comparison
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
 from txraft.node.diagnosis import why
-from txraft.node.diagnosis.reason import Check, Reason
+from txraft.node.diagnosis.reason import Check, Reason, hide, private_in_failure
 from txraft.node.identity import Belonging
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.peer_versions import Upgrades
@@ -214,6 +214,19 @@ class Inspector:
             machine=machine,
         ), reasons
 
+    def public_status(self) -> NodeStatus:
+        """Return the status without the texts that may contain users' data. See `Reason.private`."""
+        status, reasons = self.inspect()
+        taking, unchecked = status.snapshots.taking, status.comparison.why_unchecked
+        taking = attrs.evolve(taking, failure=hide(taking.failure, self.snapshots.taker.private_failure))
+        return attrs.evolve(
+            status,
+            waiting_for=tuple(hide(each.sentence, each.private) for each in reasons if status.waiting_for),
+            failure=hide(status.failure, private_in_failure(self.server.failure)),
+            snapshots=attrs.evolve(status.snapshots, taking=taking),
+            comparison=attrs.evolve(status.comparison, why_unchecked=hide(unchecked, private_in_comparison(unchecked))),
+        )
+
     def machine(self) -> MachineStatus:
         """Return the field `machine` of the status."""
         code = self.sessions.comparisons.code
@@ -238,10 +251,12 @@ class Inspector:
         server, raft = self.server, self.server.raft
         if server.failure is not None:
             code = "log_differs" if isinstance(server.failure, HistoryDiffers) else "failed"
-            return [Reason(code, f"This server has failed: {server.failure}.", is_out=True)]
+            sentence = f"This server has failed: {server.failure}."
+            return [Reason(code, sentence, is_out=True, private=private_in_failure(server.failure))]
         if raft is None or self.belonging is None or server.phase is not Phase.RUNNING:
             return [Reason("not_running", "This server is not running.", is_out=True)]
-        found = [*why.differences(compared), *self.replicas.reasons(), *why.storage_problems(raft, storage, snapshots)]
+        found = [*why.differences(compared), *self.replicas.reasons()]
+        found += why.storage_problems(raft, storage, snapshots, self.snapshots.taker.private_failure)
         if server.is_waiting(raft):
             found.append(self.belonging.reason())
         else:

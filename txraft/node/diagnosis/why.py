@@ -33,7 +33,7 @@ STALLED_S = 2.0
 """A server whose disk write takes this long counts as failed."""
 
 
-def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsStatus) -> Iterator[Reason]:
+def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsStatus, private: str) -> Iterator[Reason]:
     """Yield what is wrong with this server's disk, log and snapshots."""
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
@@ -42,7 +42,7 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
     if storage.full:
         sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
         yield Reason("disk_full", sentence, is_out=True)
-    yield from _snapshot_problems(raft, snapshots)
+    yield from _snapshot_problems(raft, snapshots, private)
 
 
 def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -> Iterator[Reason]:
@@ -111,7 +111,7 @@ def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
     return Reason(code, sentence, server_id, grace_s=USUAL_WAIT_S)
 
 
-def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus) -> Iterator[Reason]:
+def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> Iterator[Reason]:
     for transfer in snapshots.transfers:
         if transfer.direction == "from":
             sentence = (
@@ -121,7 +121,7 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus) -> Iterator[Reaso
             yield Reason("far_behind", sentence, is_out=True)
     if snapshots.taking.failure:
         sentence = f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}."
-        yield Reason("snapshot_failed", sentence)
+        yield Reason("snapshot_failed", sentence, private=private)
     if not raft.is_restored:
         sentence = (
             f"The state machine is being restored from the snapshot at entry {snapshots.index}. Until then this server "

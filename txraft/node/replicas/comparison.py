@@ -20,6 +20,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft.compat.sentences import DIGEST_FAILED
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryRun
@@ -266,7 +267,7 @@ class Replicas:
                 report, digests=outcome.parts, cost_ms=outcome.cost_ms, is_partial=outcome.is_partial or msgspec.UNSET
             )
         elif not outcome.check(CancelledError):
-            problem = f"its digest failed: {type(outcome.value).__name__}: {outcome.value}"
+            problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
             # The text may have a lone surrogate, which msgpack refuses.
             problem = problem[:_MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
             # A child that ran out of memory or time was expensive, too.

@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
+from txraft.node.diagnosis.reason import private_in_failure
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.forking import IForker
 from txraft.node.state import State
@@ -118,6 +119,8 @@ class SnapshotTaker:
         self._retry_at: float | None = None
         self._urgent_retry_at = 0.0
         self._last = TakingStatus("", 0, None, None, 0, "")
+        self.private_failure = ""
+        """The `failure` in the status, if the machine has raised it. See `Reason.private`."""
 
     # -- when
 
@@ -309,6 +312,7 @@ class SnapshotTaker:
         self._retry_at = now + RETRY_S
         self._urgent_retry_at = now + min(max(URGENT_RETRY_S, now - self._started), RETRY_S)
         self._last = attrs.evolve(self._last, failure=why)
+        self.private_failure = private_in_failure(failure.value)
         self._end(failure)
 
     def _end(self, result: Snapshot | Failure) -> None:
