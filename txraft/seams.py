@@ -418,6 +418,9 @@ class ISnapshotTransfer(Interface):
         """Stop sending."""
 
 
+USUAL_ABSENCE_S = 60.0
+"""A server may take this long to restart, or to start after its peers. Only a longer absence is worth a warning."""
+
 CONNECTING = "connecting"
 """Status of a link until the first attempt to connect has succeeded or failed."""
 

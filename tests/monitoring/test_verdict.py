@@ -63,6 +63,22 @@ def test_a_dead_server_and_a_lost_majority_have_different_verdicts_and_one_line_
     assert ("warn", cluster.agreed().summary) in verdicts_in(logged) and cluster.agreed().state == "healthy"
 
 
+@pytest.mark.parametrize(("away_s", "levels"), [(50, ["info"] * 2), (65, ["info"] * 2 + ["warn"] * 2)])
+def test_a_clean_stop_gives_a_warning_only_if_the_server_stays_away(logged, away_s, levels):
+    cluster = Watched()
+    away = cluster.followers[0]
+    del logged[:]
+    cluster.monitors[away].stopService()
+    cluster.run(0.1)
+    cluster.crash(away)
+    cluster.run(away_s)
+    assert [level for level, _ in verdicts_in(logged)] == levels
+    del logged[:]
+    cluster.start(away)
+    cluster.run(5)
+    assert verdicts_in(logged).count(("warn", cluster.agreed().summary)) == levels.count("warn")
+
+
 def test_the_peers_of_a_server_that_stops_by_itself_say_why():
     cluster = Watched()
     failed = cluster.followers[0]
@@ -218,7 +234,9 @@ def test_a_server_outside_of_the_cluster_is_unavailable_but_logs_no_error(logged
     cluster.run(5)
     verdict = cluster.verdict("s2")
     assert (verdict.state, verdict.failures_survived, codes(verdict)) == ("unavailable", None, ["not_a_member"])
-    assert [level for level, _ in verdicts_in(logged)] == ["info", "warn"]
+    assert [level for level, _ in verdicts_in(logged)] == ["info", "info"]
+    cluster.run(60)
+    assert [level for level, _ in verdicts_in(logged)] == ["info", "info", "warn"]
 
 
 def test_a_dead_learner_is_a_problem_but_no_failure():

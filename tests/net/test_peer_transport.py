@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from twisted.internet.error import CannotListenError
+from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -354,14 +355,33 @@ class LogLines(SynchronousTestCase):
     def test_a_link_logs_only_changes(self) -> None:
         one = Server(self.network, "s1", "s2")
         with log_lines() as lines:
-            self.network.advance(60, step=0.1)
+            self.network.advance(50, step=0.1)
             two = Server(self.network, "s2", "s1")
             self.network.advance(STABLE_S + 2, step=0.1)
             two.transport.stop()
-            self.network.advance(60, step=0.1)
+            self.network.advance(50, step=0.1)
         refused = "cannot connect: Connection was refused by other side"
         self.assertEqual([line for line in lines if "to s2" in line], self._story(refused))
         self.assertEqual(one.transport.link_status("s2"), refused)
+
+    def test_only_a_peer_that_stays_unreachable_gives_a_warning(self) -> None:
+        _, two = pair(self.network)
+        with capturedLogs() as early:
+            two.transport.stop()
+            self.network.advance(50, step=0.5)
+        with capturedLogs() as late:
+            self.network.advance(100, step=0.5)
+        self.assertEqual({event["log_level"].name for event in early}, {"info"})
+        self.assertEqual([(event["log_level"].name, event["link"]) for event in late], [("warn", "to s2")])
+
+    def test_a_refusal_gives_a_warning_unless_the_server_only_waits_to_be_added(self) -> None:
+        for cluster_id, levels in {"": {"info"}, "another": {"warn"}}.items():
+            network = Network()
+            Server(network, "s1", "s1")
+            with capturedLogs() as events:
+                Server(network, "s2", "s1", cluster_id=cluster_id)
+                network.advance(5, step=0.5)
+            self.assertEqual({event["log_level"].name for event in events}, levels)
 
     def test_a_stopping_server_does_not_log_its_links(self) -> None:
         one, _ = pair(self.network)

@@ -19,6 +19,7 @@ class Watched(Cluster):
         super().__init__(**{"seed": 1} | options)
         self.segment_bytes = 1 << 18
         self.operations: dict[str, Operations] = {}
+        self.monitors: dict[str, Monitor] = {}
         if old:
             self.servers[old].is_old = True
         self.start()
@@ -33,7 +34,8 @@ class Watched(Cluster):
             operations = self.operations[server_id] = Operations(server.node, seconds=server.clock.seconds)
             if server.is_old:
                 continue
-            Monitor(operations.health, operations.history, server.clock, self.clock.seconds).startService()
+            self.monitors[server_id] = Monitor(operations.health, operations.history, server.clock, self.clock.seconds)
+            self.monitors[server_id].startService()
 
     def verdict(self, server_id: str) -> Verdict:
         return self.operations[server_id].health.look().verdict

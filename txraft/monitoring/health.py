@@ -157,6 +157,12 @@ class Health:
         membership = node.raft.membership if node.raft else Membership("", ())
         return judge(node.settings.server_id, membership, known, node.deployments.outlook)
 
+    def may_be_absent(self, server_id: str) -> bool:
+        """Return whether a server has announced its stop, or hasn't reported since this server started."""
+        last = self._last_reports.get(server_id)
+        is_refused = self.node.inspector.link(server_id).state is LinkState.REFUSED
+        return not is_refused and server_id != self.node.settings.server_id and (last is None or last.is_stopping)
+
     def stays_calm(self) -> bool:
         """Return whether all was well at the last look, and a glance finds no change. That stands in for a look."""
         if self._calm is None or self._calm != self.node.inspector.glance():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import attrs
 from twisted.internet.interfaces import IReactorTime
@@ -15,6 +16,7 @@ from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE, Verdict
 from txraft.node.diagnosis.reason import private_in_failure
 from txraft.node.diagnosis.status import VOTING
+from txraft.seams import USUAL_ABSENCE_S
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.25
@@ -27,6 +29,10 @@ SETTLE_S = 0.5
 
 START_S = 5.0
 """After its start, a server has this long to find its peers before it logs a bad verdict."""
+
+_ABSENCES = {"voters_down", "no_majority", "learner_down"}
+_PASSING = {"missing_founders", "not_a_member", "restoring", "replaying", "far_behind", "confirming"}
+"""A server goes through these problems when it starts, joins, leaves, or gets new code."""
 
 
 @attrs.frozen
@@ -91,6 +97,10 @@ class Monitor(Periodic):
         self._logged: object = None
         self._outdated_since: float | None = None
         self._has_failed = False
+        self._has_warned = False
+        """Whether a warning was logged since the cluster was last healthy."""
+        self._excused_until: float | None = None
+        """When the problems that were logged without a warning have lasted too long."""
 
     def startService(self) -> None:
         """Take reports of peers, and begin to look."""
@@ -101,6 +111,12 @@ class Monitor(Periodic):
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
         self._note("start", f"{node.settings.server_id} started.")
+
+    def stopService(self) -> None:
+        """Tell the peers that this server stops on purpose."""
+        if self.running:
+            self._health.node.send_report(reports.encode(attrs.evolve(self._health.own, is_stopping=True)))
+        super().stopService()
 
     def _send_failure(self, error: BaseException) -> None:
         report = reports.ServerReport(failure=str(error), is_failure_public=not private_in_failure(error))
@@ -189,7 +205,8 @@ class Monitor(Periodic):
     def _log_verdict(self, health: ClusterHealth, now: float) -> None:
         verdict = health.verdict
         gist = verdict.state, {(problem.code, problem.server_ids) for problem in verdict.problems}
-        if gist == self._logged:
+        is_overdue = self._excused_until is not None and now >= self._excused_until
+        if gist == self._logged and not is_overdue:
             self._outdated_since = None
             return
         if self._outdated_since is None:
@@ -198,17 +215,36 @@ class Monitor(Periodic):
         is_starting = is_first and verdict.state != HEALTHY and now - self._began < START_S
         if is_starting or now - self._outdated_since < SETTLE_S - LOOK_S / 2:
             return
-        self._logged, self._outdated_since = gist, None
-        if is_first and verdict.state == HEALTHY:
-            level = LogLevel.info
-        else:
-            # A server that waits to be added, or was removed, is no outage.
-            is_outage = verdict.state == UNAVAILABLE and verdict.failures_survived is not None
-            level = LogLevel.error if is_outage else LogLevel.warn
-        text = _in_full(verdict)
+        is_new, self._logged, self._outdated_since = gist != self._logged, gist, None
+        level, text = self._level_of(verdict, is_first, now), _in_full(verdict)
         codes = [problem.code for problem in verdict.problems]
         self._log.emit(level, "{text}", text=text, verdict=verdict.state, problems=codes)
-        self._note(verdict.state, text, _in_full(self._health.public_verdict()))
+        if is_new:
+            self._note(verdict.state, text, _in_full(self._health.public_verdict()))
+
+    def _level_of(self, verdict: Verdict, is_first: bool, now: float) -> Any:
+        """Return the level of a line, and remember it. A start or a restart gives no warning unless it takes long."""
+        had_warned, until = self._has_warned, self._excused_until
+        self._has_warned, self._excused_until = False, None
+        if verdict.state == HEALTHY:
+            # The recovery must reach each reader of the warning.
+            return LogLevel.warn if had_warned else LogLevel.info
+        is_in_time = not had_warned and (until is None or now < until)
+        if is_in_time and self._is_routine(verdict, expects_election=is_first or until is not None):
+            self._excused_until = now + USUAL_ABSENCE_S if until is None else until
+            return LogLevel.info
+        self._has_warned = True
+        # A server that waits to be added, or was removed, is no outage.
+        is_outage = verdict.state == UNAVAILABLE and verdict.failures_survived is not None
+        return LogLevel.error if is_outage else LogLevel.warn
+
+    def _is_routine(self, verdict: Verdict, expects_election: bool) -> bool:
+        """Return whether starts and clean stops explain all problems."""
+        absent = [server_id for each in verdict.problems if each.code in _ABSENCES for server_id in each.server_ids]
+        others = {each.code for each in verdict.problems} - _ABSENCES - _PASSING
+        if absent or expects_election:
+            others.discard("no_leader")
+        return not others and all(map(self._health.may_be_absent, absent))
 
 
 def _in_full(verdict: Verdict) -> str:

@@ -65,6 +65,7 @@ class ServerReport:
     :ivar latency_s: the mean time of these proposals; None if there were none.
     :ivar failure: why the server stops by itself. Only its last report has that, and nothing else.
     :ivar is_failure_public: whether `failure` is known to contain no users' data.
+    :ivar is_stopping: the server was told to stop, so its absence will be no surprise.
     """
 
     term: int = 0
@@ -80,6 +81,7 @@ class ServerReport:
     latency_s: float | None = None
     failure: str = attrs.field(default="", converter=_sendable)
     is_failure_public: bool = False
+    is_stopping: bool = False
 
 
 class _Marks(msgspec.Struct):

@@ -12,10 +12,11 @@ from twisted.internet.protocol import Factory
 from txraft.core.messages import ANSWERS, ClientMessage, Message
 from txraft.formats.codec import ConnectionRole, Hello, decode_message
 from txraft.formats.framing import frame
-from txraft.net.connections import CONFIRMATION, CONNECTED, NOT_A_MEMBER, Link, LinkLogger
-from txraft.net.handshake import MAX_STRANGERS, Registry, copy_refusal, quoted
+from txraft.net.connections import CONFIRMATION, CONNECTED, NOT_A_MEMBER, REPLACED, Link, LinkLogger
+from txraft.net.handshake import MAX_STRANGERS, Registry, copy_refusal, not_added, quoted
 from txraft.net.snapshot_links import MAX_FRAME_BYTES, AcceptSnapshot, SnapshotReception
 from txraft.net.tcp import describe_address, write_now
+from txraft.seams import LinkState
 
 MAX_PENDING_HANDSHAKES = 64
 """How many accepted connections may wait for a handshake at a time."""
@@ -104,6 +105,7 @@ class Acceptor(Factory):
             refusal = f"unknown connection role {hello.role}: install the same release of txraft on both servers"
         if refusal is not None:
             link.transport.write(self._registry.refuse(hello, refusal))
+            link.is_premature = refusal == not_added(hello.server_id)
             us = self._registry.us
             link.close(f"{refusal}. This server is {quoted(us.server_id)} of cluster {quoted(us.cluster_id)}")
             self._registry.note_claim(hello)
@@ -123,7 +125,7 @@ class Acceptor(Factory):
     def _accept_for_messages(self, link: AcceptedLink, hello: Hello) -> None:
         # The peer sends on its newest connection. Data that still arrives on an older one is outdated.
         if (older := self._links.get(hello.server_id)) is not None:
-            older.close("replaced by a newer connection")
+            older.close(REPLACED)
             if older.hello is not None and older.hello.start != hello.start:
                 self._replaced[hello.server_id] = older.hello.start
         elif hello.server_id not in self._registry.peers:
@@ -140,7 +142,7 @@ class Acceptor(Factory):
             link.close("a snapshot from a server that has no connection for messages")
             return
         if hello.server_id in self._snapshot_links:
-            self._snapshot_links[hello.server_id].close("replaced by a newer connection")
+            self._snapshot_links[hello.server_id].close(REPLACED)
         link.accept(hello, MAX_FRAME_BYTES)
         self._snapshot_links[hello.server_id] = link
 
@@ -192,7 +194,9 @@ class Acceptor(Factory):
         if link.was_stable:
             self._logger.forget(link.name)
         if not link.is_complete:
-            self._logger.log(link.name, reason, link.where)
+            self._logger.log(
+                link.name, reason, link.where, is_routine=link.is_premature or link.end_state is LinkState.CLOSED
+            )
 
 
 class AcceptedLink(Link):

@@ -46,6 +46,10 @@ CONFIRMATION = b"confirmed"
 CONNECTED = "connected"
 NOT_A_MEMBER = "no longer a member of this cluster"
 HAS_JOINED = "connecting again, since this server now belongs to a cluster"
+REPLACED = "replaced by a newer connection"
+
+_ROUTINE = CONNECTED, NOT_A_MEMBER, HAS_JOINED, REPLACED
+"""These happen in a healthy cluster, too."""
 
 _log = Logger()
 
@@ -64,6 +68,7 @@ class Link(Protocol):
     :ivar handshake_s: timeout of the handshake. Set it before the connection is made.
     :ivar has_timed_out: whether there was no handshake in this time.
     :ivar end_state: the kind of reason that `ended` gets.
+    :ivar is_premature: whether the handshake was refused only because a new server has yet to be added.
     """
 
     transport: Any
@@ -74,7 +79,7 @@ class Link(Protocol):
         self.hello: Hello | None = None
         self.is_up = False
         self.handshake_s = HANDSHAKE_S
-        self.has_timed_out = False
+        self.has_timed_out = self.is_premature = False
         self.end_state = LinkState.REFUSED
         self._splitter = Splitter(MAX_HELLO_BYTES)
         self._timeout: IDelayedCall | None = None
@@ -306,21 +311,24 @@ class LinkLogger:
     """
     Logs what happens to links, and leaves out repetitions: a link that keeps failing is retried forever.
 
+    A warning means that something is wrong, such as a refused handshake. Links also end at each start and stop of a
+    server. A link can't tell that from a crash, so the cluster's verdict warns of a crash.
+
     :ivar is_silent: True while the server stops, as the end of its links is no news then.
     """
 
     def __init__(self) -> None:
         self.is_silent = False
-        self._logged: dict[tuple[str, str], None] = {}
+        self._logged: dict[tuple[str, str, bool], None] = {}
 
-    def log(self, link: str, what: str, where: str = "") -> None:
+    def log(self, link: str, what: str, where: str = "", is_routine: bool = False) -> None:
         """Log a line unless the same was logged about this link since `forget`. `where` may differ."""
-        if self.is_silent or (link, what) in self._logged:
+        if self.is_silent or (link, what, is_routine) in self._logged:
             return
         if len(self._logged) >= MAX_REMEMBERED:
             self._logged.clear()
-        self._logged[link, what] = None
-        level = LogLevel.info if what in (CONNECTED, HAS_JOINED) else LogLevel.warn
+        self._logged[link, what, is_routine] = None
+        level = LogLevel.info if is_routine or what in _ROUTINE else LogLevel.warn
         _log.emit(level, "link {link}{where}: {what}", link=link, where=where, what=what)
 
     def forget(self, link: str) -> None:

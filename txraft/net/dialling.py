@@ -15,9 +15,9 @@ from txraft.errors import ProtocolError
 from txraft.formats.codec import Hello, encode_message
 from txraft.formats.framing import HEADER_BYTES, frame
 from txraft.net.connections import CONFIRMATION, CONNECTED, HAS_JOINED, Dialler, Link, LinkLogger
-from txraft.net.handshake import MAX_HELLO_BYTES, Registry, refusal_in, wrong_server
+from txraft.net.handshake import MAX_HELLO_BYTES, Registry, not_added, refusal_in, wrong_server
 from txraft.net.tcp import why_not_connected, write_now
-from txraft.seams import CONNECTING, LinkDiagnosis, LinkState
+from txraft.seams import CONNECTING, USUAL_ABSENCE_S, LinkDiagnosis, LinkState
 
 SILENCE_S = 1.0
 """
@@ -89,6 +89,7 @@ class Peer(Dialler["DialledLink"]):
         self.handshake_s = handshake_s
         self._name = f"to {server_id}"
         self._logger = logger
+        self._down_since: float | None = None
         self._max_message_bytes = max_message_bytes
 
     def send(self, message: Message | ClientMessage) -> None:
@@ -137,7 +138,7 @@ class Peer(Dialler["DialledLink"]):
     def came_up(self, hello: Hello) -> None:
         """The handshake has succeeded."""
         self.registry.learn(hello)
-        self.registry.refusal = ""
+        self.registry.refusal, self._down_since = "", None
         self.status, self.diagnosis = CONNECTED, LinkDiagnosis(LinkState.CONNECTED)
         self._logger.log(self._name, self.status)
         self.when_answered()
@@ -151,7 +152,7 @@ class Peer(Dialler["DialledLink"]):
         if link.was_stable or link.has_timed_out:
             self._failures = 0
         self.diagnosis = LinkDiagnosis(link.end_state)
-        self._down(reason)
+        self._down(reason, link.is_premature)
 
     def _not_connected(self, failure: Failure) -> None:
         if failure.check(ConnectTimeout):
@@ -160,9 +161,13 @@ class Peer(Dialler["DialledLink"]):
             self.diagnosis = LinkDiagnosis(LinkState.UNREACHABLE, why_not_connected(failure.value))
         super()._not_connected(failure)
 
-    def _down(self, reason: str) -> None:
-        self.status = reason
-        self._logger.log(self._name, reason)
+    def _down(self, reason: str, is_premature: bool = False) -> None:
+        self.status, now = reason, self.reactor.seconds()
+        if self._down_since is None:
+            self._down_since = now
+        may_pass = is_premature or self.diagnosis.state in (LinkState.CLOSED, LinkState.UNREACHABLE)
+        is_routine = self._is_stopped or (may_pass and now < self._down_since + USUAL_ABSENCE_S)
+        self._logger.log(self._name, reason, is_routine=is_routine)
         if not self._is_stopped:
             self._dial_later()
             self.when_answered()
@@ -196,6 +201,7 @@ class DialledLink(Link):
     def hello_received(self, hello: Hello) -> None:
         refusal = self._peer.refusal_of(hello)
         if refusal is not None:
+            self.is_premature = hello.refusal == not_added(self._peer.registry.us.server_id)
             self.close(refusal)
             return
         self.accept(hello, MAX_HELLO_BYTES)

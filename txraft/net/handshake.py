@@ -134,10 +134,15 @@ def is_another(hello: Hello, incarnations: Mapping[str, int]) -> bool:
     return incarnations.get(hello.server_id, hello.incarnation) != hello.incarnation
 
 
+def not_added(server_id: str) -> str:
+    """Return the refusal of an empty server. It also gets that while it is being added, so that is no fault."""
+    return f"{quoted(server_id)} is not a member of the cluster: run `raftctl add` to make it one"
+
+
 def _stranger(hello: Hello) -> str:
     peer = quoted(hello.server_id)
     if not hello.cluster_id:
-        return f"{peer} is not a member of the cluster: run `raftctl add` to make it one"
+        return not_added(hello.server_id)
     # The peer knows only the cluster's name, so it may belong to another cluster of that name. Tell it nothing of ours.
     return (
         f"{peer} is not a member of the cluster. If it was removed, it may be stopped. To make it a member, {_REJOIN}"

@@ -175,12 +175,13 @@ class Succession:
             return succeed(None)
         successor = leader.reconfiguration.transfer_to or next(iter(self._best(self._ready(leader))), None)
         if successor is None:
-            self._log.warn("stopping as the leader: no other voter is ready to lead")
+            # As when all servers stop. If some go on, their verdict says what is wrong.
+            self._log.info("stopping as the leader: no other voter is ready to lead")
             return succeed(None)
         self._log.info("transferring the leadership to {successor} before the stop", successor=successor)
         return self._transfer(successor).addCallbacks(
             lambda _: None,
-            lambda failure: self._log.warn("stopping as the leader: {why}", why=failure.getErrorMessage()),
+            lambda failure: self._log.info("stopping as the leader: {why}", why=failure.getErrorMessage()),
         )
 
     @property
