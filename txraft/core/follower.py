@@ -173,7 +173,8 @@ class Follower(Role):
         if raft.patience.ticks:
             raft.patience.heard()
         raft.has_news = True
-        self._note_round(message.round)
+        if message.round > self.round:
+            self.round, self._must_answer = message.round, True
         compare_terms(raft, message)
         if not raft.log.matches(message.prev_log_index, message.prev_log_term):
             self._refuse(sender, message)
@@ -206,11 +207,6 @@ class Follower(Role):
         if sender == self.leader_id and self.raft.may_campaign:
             self.raft.become_candidate(told_by_leader=True)
             self.raft.ordered_term = self.raft.term if message.is_ordered else 0
-
-    def _note_round(self, round_: int) -> None:
-        if round_ > self.round:
-            self.round = round_
-            self._must_answer = True
 
     def _refuse(self, leader_id: str, message: AppendEntries) -> None:
         raft = self.raft

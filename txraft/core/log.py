@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
 from itertools import accumulate
@@ -122,15 +122,15 @@ def is_contiguous(entries: LogSlice, prev_log_index: int, prev_log_term: int) ->
     return entries.first_index == prev_log_index + 1
 
 
-@dataclass(slots=True)
-class _Span:
-    """Where a run of the log begins, and its entries' term, kind and times."""
+_Stamp = tuple[int, int, int, int]
+"""
+The term, kind, `time_ms` and `elapsed_ms` of a run of the log.
 
-    first_index: int
-    term: int
-    kind: EntryKind
-    time_ms: int
-    elapsed_ms: int
+Each single write adds one. Python's garbage collector soon ignores a tuple of plain numbers, unlike an object.
+"""
+
+_TERM, _KIND, _TIME_MS, _ELAPSED_MS = range(4)
+_KINDS = tuple(EntryKind)
 
 
 class Log:
@@ -146,8 +146,8 @@ class Log:
     ) -> None:
         self.base_index = base_index
         self.base_term = base_term
-        self._base = _Span(base_index, base_term, EntryKind.NOOP, base_time_ms, base_elapsed_ms)
-        """The term and the times of the entry at `base_index`."""
+        self._base: _Stamp = (base_term, 0, base_time_ms, base_elapsed_ms)
+        """That of the entry at `base_index`. Its kind doesn't count."""
         self.last_index = base_index
         self.durable_index = base_index
         self.written_index = base_index
@@ -155,12 +155,13 @@ class Log:
         """The size of all entries that were ever added, as `bytes_between` counts it."""
         self.chain = Chain()
         self._commands: list[bytes] = []
-        self._spans: list[_Span] = []
-        self._span_firsts: list[int] = []
+        self._stamps: list[_Stamp] = []
+        self._firsts: list[int] = []
+        """Where the entries with each stamp begin."""
         self._cached_slice: tuple[LogSlice, int, int] | None = None
         """The entries that were last appended or sliced, their `weight`, and the limit that cut them short, or 0."""
         self._received: list[EntryRun] = []
-        """The runs received since the last `take_unwritten`. The disk gets the leader's encoding of them."""
+        """The last runs of the log, if they were received since `take_unwritten`. The disk gets their encoding."""
 
     @property
     def first_index(self) -> int:
@@ -169,42 +170,40 @@ class Log:
 
     @property
     def last_term(self) -> int:
-        return self._spans[-1].term if self._spans else self.base_term
+        return self._stamps[-1][_TERM] if self._stamps else self.base_term
 
     @property
     def last_time_ms(self) -> int:
-        return (self._spans[-1] if self._spans else self._base).time_ms
+        return (self._stamps[-1] if self._stamps else self._base)[_TIME_MS]
 
     @property
     def last_elapsed_ms(self) -> int:
-        return (self._spans[-1] if self._spans else self._base).elapsed_ms
+        return (self._stamps[-1] if self._stamps else self._base)[_ELAPSED_MS]
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`; 0 at index 0, None if the log doesn't have it. Cost: one bisect."""
         if not self.base_index < index <= self.last_index:
             return self.base_term if index == self.base_index else None
-        last = self._spans[-1]
-        if index >= last.first_index:
-            return last.term
-        # Most questions are about recent entries. A bisect would touch memory all over a long log.
-        before = self._spans[-2]
-        return before.term if index >= before.first_index else self._span_at(index).term
+        firsts = self._firsts
+        # Most questions are about the last two runs. A bisect would touch memory all over a long log.
+        at = -1 if index >= firsts[-1] else -2 if index >= firsts[-2] else bisect_right(firsts, index) - 1
+        return self._stamps[at][_TERM]
 
     def time_ms(self, index: int) -> int:
         """Return when a leader appended the entry at `index`, in ms since 1970. It must be here or at `base_index`."""
-        return self._base.time_ms if index == self.base_index else self._span_at(index).time_ms
+        return self._stamp_at(index)[_TIME_MS]
 
     def elapsed_ms(self, index: int) -> int:
         """Return the cluster's elapsed time when the entry at `index` was appended. The same as for `time_ms` holds."""
-        return self._base.elapsed_ms if index == self.base_index else self._span_at(index).elapsed_ms
+        return self._stamp_at(index)[_ELAPSED_MS]
 
     def kind(self, index: int) -> EntryKind:
         """Return the kind of the entry at `index`, which must be here."""
-        return self._span_at(index).kind
+        return _KINDS[self._stamp_at(index)[_KIND]]
 
     def has_commands(self) -> bool:
         """Return whether a client's command is in memory. Cost: one step per run before it."""
-        return any(span.kind in (EntryKind.COMMAND, EntryKind.SESSION) for span in self._spans)
+        return any(stamp[_KIND] in (EntryKind.COMMAND, EntryKind.SESSION) for stamp in self._stamps)
 
     def command(self, index: int) -> bytes:
         """Return the command of the entry at `index`, which must be here."""
@@ -242,8 +241,8 @@ class Log:
             self.chain.extend(run, begins_term=run.term != term)
             term = run.term
 
-    def _span_at(self, index: int) -> _Span:
-        return self._spans[bisect_right(self._span_firsts, index) - 1]
+    def _stamp_at(self, index: int) -> _Stamp:
+        return self._base if index == self.base_index else self._stamps[bisect_right(self._firsts, index) - 1]
 
     def append(self, term: int, kind: EntryKind, time_ms: int, commands: Sequence[bytes], elapsed_ms: int = 0) -> int:
         """
@@ -252,47 +251,43 @@ class Log:
         If a time is before the last entry's, they get that one, so that time never goes back.
         Cost: list.extend; a new run only if term, kind or times differ from the last entry's.
         """
-        first_index, last = self.last_index + 1, self._spans[-1] if self._spans else self._base
-        time_ms, elapsed_ms = max(time_ms, last.time_ms), max(elapsed_ms, last.elapsed_ms)
+        first_index, last = self.last_index + 1, self._stamps[-1] if self._stamps else self._base
+        time_ms, elapsed_ms = max(time_ms, last[_TIME_MS]), max(elapsed_ms, last[_ELAPSED_MS])
         run = EntryRun(first_index, term, kind, time_ms, list(commands), elapsed_ms)
         # Peers and the disk ask for just these entries next.
-        self._cached_slice = LogSlice(first_index, (run,)), self._extend(run), 0
-        # Runs that are received later would follow these entries, and the cache would have a gap.
+        self._cached_slice = LogSlice(first_index, (run,)), self.extend(run), 0
+        # Unlike received runs, these may be too many for one write.
         self._received = []
         return first_index
 
-    def _extend(self, run: EntryRun) -> int:
-        """Add a run. Return its size, as `bytes_between` counts it."""
-        last = self._spans[-1] if self._spans else self._base
-        if run.elapsed_ms < last.elapsed_ms:
+    def extend(self, run: EntryRun) -> int:
+        """Append a run, which must begin right after the last entry. Return its size, as `bytes_between` counts it."""
+        self._received.append(run)
+        last = self._stamps[-1] if self._stamps else self._base
+        if run.elapsed_ms < last[_ELAPSED_MS]:
             # Tools that change a stopped server's log append entries with 0.
-            run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, last.elapsed_ms)
+            run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, last[_ELAPSED_MS])
         first_index, commands = run.first_index, run.commands
         assert first_index == self.last_index + 1 and commands, (first_index, self.last_index, len(commands))
-        assert run.term >= last.term, (run.term, last.term)
-        self.chain.extend(run, run.term != last.term)
-        stamp = (run.term, run.kind, run.time_ms, run.elapsed_ms)
-        if last is self._base or (last.term, last.kind, last.time_ms, last.elapsed_ms) != stamp:
-            self._spans.append(_Span(first_index, *stamp))
-            self._span_firsts.append(first_index)
+        assert run.term >= last[_TERM], (run.term, last[_TERM])
+        self.chain.extend(run, run.term != last[_TERM])
+        stamp = (run.term, int(run.kind), run.time_ms, run.elapsed_ms)
+        if stamp != last or not self._stamps:
+            self._stamps.append(stamp)
+            self._firsts.append(first_index)
         self._commands.extend(commands)
         self.last_index += len(commands)
         size = sum(map(len, commands)) + ENTRY_OVERHEAD_BYTES * len(commands)
         self.added_bytes += size
         return size
 
-    def extend(self, run: EntryRun) -> None:
-        """Append a run that another server made. It must begin right after the last entry."""
-        self._extend(run)
-        self._received.append(run)
-
     def truncate(self, last_index: int) -> None:
         """Drop all entries after `last_index`, also durable ones."""
         assert self.base_index <= last_index <= self.last_index, (self.base_index, last_index, self.last_index)
         self.chain.truncate(last_index, self.checksum(last_index))
         del self._commands[last_index - self.base_index :]
-        keep = bisect_right(self._span_firsts, last_index)
-        del self._spans[keep:], self._span_firsts[keep:]
+        keep = bisect_right(self._firsts, last_index)
+        del self._stamps[keep:], self._firsts[keep:]
         self.last_index = last_index
         self.durable_index = min(self.durable_index, last_index)
         self.written_index = min(self.written_index, last_index)
@@ -304,26 +299,26 @@ class Log:
         assert self.base_index < index <= self.durable_index, (self.base_index, index, self.durable_index)
         self.checksum(index)
         self.chain.compact(index)
-        at = bisect_right(self._span_firsts, index) - 1
-        span = self._spans[at]
-        stop = self._span_firsts[at + 1] if at + 1 < len(self._spans) else self.last_index + 1
+        at = bisect_right(self._firsts, index) - 1
+        stamp = self._stamps[at]
+        stop = self._firsts[at + 1] if at + 1 < len(self._stamps) else self.last_index + 1
         gone = at if index + 1 < stop else at + 1
-        del self._spans[:gone], self._span_firsts[:gone]
+        del self._stamps[:gone], self._firsts[:gone]
         if gone == at:
-            span.first_index = self._span_firsts[0] = index + 1
+            self._firsts[0] = index + 1
         del self._commands[: index - self.base_index]
         if self._cached_slice is not None and self._cached_slice[0].first_index <= index:
             self._cached_slice = None  # free its memory
-        self.base_index, self.base_term = index, span.term
-        self._base = replace(span, first_index=index)
+        self.base_index, self.base_term = index, stamp[_TERM]
+        self._base = stamp
 
     def reset(self, base_index: int, base_term: int, base_time_ms: int, base_elapsed_ms: int = 0) -> None:
         """Drop the whole log, and continue after a snapshot that ends with this entry."""
         self.chain = Chain()
-        self._commands, self._spans, self._span_firsts = [], [], []
+        self._commands, self._stamps, self._firsts = [], [], []
         self._cached_slice, self._received = None, []
         self.base_index, self.base_term = base_index, base_term
-        self._base = _Span(base_index, base_term, EntryKind.NOOP, base_time_ms, base_elapsed_ms)
+        self._base = (base_term, 0, base_time_ms, base_elapsed_ms)
         self.last_index = self.durable_index = self.written_index = base_index
 
     def matches(self, index: int, term: int) -> bool:
@@ -350,8 +345,8 @@ class Log:
             while index < stop:
                 if self.term(index) != run.term:
                     return index
-                at = bisect_right(self._span_firsts, index)
-                index = self._span_firsts[at] if at < len(self._spans) else self.last_index + 1
+                at = bisect_right(self._firsts, index)
+                index = self._firsts[at] if at < len(self._stamps) else self.last_index + 1
         return None
 
     def merge(self, entries: LogSlice, commit_index: int) -> int | None:
@@ -391,10 +386,10 @@ class Log:
         if index < self.base_index:
             return index, 0
         while index > self.base_index:
-            span = self._span_at(index)
-            if span.term <= prev_log_term:
-                return index, span.term
-            index = span.first_index - 1
+            at = bisect_right(self._firsts, index) - 1
+            if (term := self._stamps[at][_TERM]) <= prev_log_term:
+                return index, term
+            index = self._firsts[at] - 1
         return self.base_index, self.base_term
 
     def slice(self, first_index: int, max_bytes: int) -> LogSlice:
@@ -414,9 +409,9 @@ class Log:
         return entries
 
     def _stop_within(self, first_index: int, max_bytes: int) -> int:
-        index, at = first_index, bisect_right(self._span_firsts, first_index)
+        index, at = first_index, bisect_right(self._firsts, first_index)
         while index <= self.last_index:
-            stop = self._span_firsts[at] if at < len(self._spans) else self.last_index + 1
+            stop = self._firsts[at] if at < len(self._stamps) else self.last_index + 1
             size = self.bytes_between(index, stop)
             if size > max_bytes:
                 return max(first_index + 1, index + self._count_within(index, stop, max_bytes))
@@ -446,14 +441,14 @@ class Log:
         """Return the entries `[first_index, stop_index)` as new runs. All of them must be here."""
         assert self.base_index < first_index <= stop_index <= self.last_index + 1, (first_index, stop_index)
         runs: list[EntryRun] = []
-        at = bisect_right(self._span_firsts, first_index) - 1
+        at = bisect_right(self._firsts, first_index) - 1
         index = first_index
         while index < stop_index:
-            span = self._spans[at]
+            term, kind, time_ms, elapsed_ms = self._stamps[at]
             at += 1
-            stop = min(stop_index, self._span_firsts[at]) if at < len(self._spans) else stop_index
+            stop = min(stop_index, self._firsts[at]) if at < len(self._stamps) else stop_index
             commands = self._commands[index - self.base_index - 1 : stop - self.base_index - 1]
-            runs.append(EntryRun(index, span.term, span.kind, span.time_ms, commands, span.elapsed_ms))
+            runs.append(EntryRun(index, term, _KINDS[kind], time_ms, commands, elapsed_ms))
             index = stop
         return runs
 
@@ -467,7 +462,7 @@ class Log:
         received, self._received = self._received, []
         if first_index > self.last_index:
             return []
-        if received and (received[0].first_index, received[-1].last_index) == (first_index, self.last_index):
+        if received and received[0].first_index == first_index:
             self.written_index = self.last_index
             return received
         entries = self.slice(first_index, max_bytes)

@@ -76,7 +76,7 @@ class ConnectionRole(IntEnum):
     SNAPSHOT = 1
 
 
-@attrs.frozen
+@attrs.frozen(cache_hash=True)
 class Hello:
     """The first frame in each direction of a connection between servers. See `raft.proto` for the fields."""
 
@@ -291,10 +291,14 @@ def _encode_propose(message: Propose) -> dict[str, Any]:
 
 
 def _decode_propose(parsed: raft_pb2.Propose) -> Propose:
-    runs = [(int(run.kind), list(run.data)) for run in parsed.runs]
-    if not parsed.id or any(kind not in _PROPOSED_KINDS or not data for kind, data in runs):
-        raise ProtocolError(f"invalid Propose: id {parsed.id}, runs of kind {[kind for kind, _ in runs]}")
-    return Propose(parsed.term, parsed.stream, parsed.id, [(EntryKind(kind), data) for kind, data in runs])
+    runs = []
+    for run in parsed.runs:
+        if run.kind not in _PROPOSED_KINDS or not run.data:
+            raise ProtocolError(f"invalid Propose: a run of kind {run.kind} with {len(run.data)} commands")
+        runs.append((_KINDS[run.kind], run.data[:]))
+    if not parsed.id:
+        raise ProtocolError("invalid Propose: id 0")
+    return Propose(parsed.term, parsed.stream, parsed.id, runs)
 
 
 def _decode_proposed(parsed: raft_pb2.Proposed) -> Proposed:

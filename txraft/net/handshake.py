@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
 
 from txraft import __version__
 from txraft.core.cluster_id import has_epoch, may_be_one, name_of, recoveries
@@ -377,7 +378,9 @@ class Registry:
         return has_epoch(self.us.cluster_id) and hello.cluster_id == name_of(self.us.cluster_id) and not has_place
 
 
+@lru_cache(maxsize=256)
 def _identity(hello: Hello) -> Identity:
+    """Return what a peer says of itself. A leader asks at each tick, to see whether all members know a new level."""
     level = stated_level(hello.level, hello.knows_users)
     # The version is shown to operators. Earlier releases state none, but their level tells it.
     version = hello.version if _VERSION.fullmatch(hello.version) else level.release

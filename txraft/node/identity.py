@@ -130,7 +130,7 @@ class Belonging:
         self._waits_until = server.clock.seconds() + REDIAL_S
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
-        self._noted: Membership | None = None
+        self.noted: Membership | None = None
         """Once the whole id is stored, only another membership than this one can change the id."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
@@ -149,13 +149,15 @@ class Belonging:
         return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
 
     def note(self) -> None:
-        """Tell the transport and the disk when the cluster's id has become known. Call this before each write."""
+        """
+        Tell the transport and the disk when the cluster's id has become known.
+
+        Call this before each write, unless the membership is `noted`.
+        """
         raft = self._raft
-        if raft.memberships.current is self._noted:
-            return
         cluster_id = self._note_id()
         if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
-            self._noted = raft.membership
+            self.noted = raft.membership
         if cluster_id != self._stored_id and not self._awaits_entry_1(cluster_id):
             self.store_id()
 

@@ -22,7 +22,6 @@ class Links:
     def __init__(self, raft: Raft, transport: ITransport, listed: Sequence[str], met: Callable[[Raft], None]) -> None:
         self._raft, self._transport, self._listed, self._met = raft, transport, listed, met
         self._peers: tuple[Contact, ...] | None = None
-        self._key: tuple[object, ...] = ()
 
     def contacts(self) -> tuple[Contact, ...]:
         """Return the servers to keep links to. Until the log names members, these include the listed ones."""
@@ -32,23 +31,12 @@ class Links:
             return found
         return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
 
-    def note(self) -> bool:
-        """
-        Keep links to the right servers. Call this at every flush.
-
-        Return False if the name of the role, the leader and the membership are the same as at the last call.
-        """
-        raft = self._raft
-        is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
-        # Otherwise, `_knows_the_members` depends only on who leads, which `contacts_key` has.
-        if (key := (contacts_key(raft), _knows_the_members(raft) if is_leaderless else None)) == self._key:
-            return False
-        self._key = key
+    def note(self) -> None:
+        """Keep links to the right servers. Call this whenever `contacts_key` has changed."""
         if (peers := self.contacts()) != self._peers:
             self._peers = peers
             self._transport.set_peers(peers)
             self.introduce(self._raft)
-        return True
 
     def introduce(self, raft: Raft) -> None:
         """Tell the core what the handshakes have said."""
@@ -71,13 +59,16 @@ def _knows_the_members(raft: Raft) -> bool:
 
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:
-    """Return what `contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
+    """Return what `Links.contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
     index, role = raft.memberships.current_index, raft.role
     progress_count = len(role.progress) if isinstance(role, Leader) else 0
     named = named_servers(raft) if role.leader_id is None else ()
     is_committed = raft.commit_index >= index
+    is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
+    # Otherwise, `_knows_the_members` depends only on who leads.
+    knows = _knows_the_members(raft) if is_leaderless else None
     # A leader that has restarted may replace the entry at `index` by another membership.
-    return index, raft.memberships.current, is_committed, role.leader_id, role.name, progress_count, named
+    return index, raft.memberships.current, is_committed, role.leader_id, role.name, progress_count, named, knows
 
 
 def contacts(raft: Raft) -> tuple[Contact, ...]:

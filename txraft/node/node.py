@@ -62,7 +62,7 @@ from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.identity import Belonging, PeerDisks
 from txraft.node.leadership import Succession
-from txraft.node.links import Links
+from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
@@ -119,6 +119,7 @@ class RaftNode(Service):
     # What the last flush saw, to notice changes.
     _role: object = None
     _term_and_leader: tuple[object, ...] = ()
+    _contacts_key: tuple[object, ...] = ()
     _has_chores = True
     _is_beginning_write = _is_written = False
     _apply_index = 0
@@ -881,14 +882,16 @@ class RaftNode(Service):
         # Before the peers: while this server catches up, an old membership is in force, which may know the other
         # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
         assert self.belonging is not None
-        self.belonging.note()
-        has_changed = self._links.note()
+        if raft.memberships.current is not self.belonging.noted:
+            self.belonging.note()
+        if (key := contacts_key(raft)) != self._contacts_key:
+            self._contacts_key = key
+            self._links.note()
+            self._log_lines.note(raft)
         if (raft.term, raft.role.leader_id) != self._term_and_leader:
             self._term_and_leader, self._has_chores = (raft.term, raft.leader_id), True
-            has_changed = True
             self._peer_disks.note_leader()
             self.meters.note_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
-        if has_changed:
             self._log_lines.note(raft)
 
     def _note_leadership(self, raft: Raft) -> None:

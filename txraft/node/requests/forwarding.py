@@ -23,13 +23,12 @@ answer them, and answers from its own. Thesis §6.4.
 from __future__ import annotations
 
 import random
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 
 import attrs
-from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES
@@ -37,7 +36,7 @@ from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcom
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.requests.pending import Batch, Proposals, Reads
+from txraft.node.requests.pending import Batch, Many, Proposals, Reads, Relayed
 
 WINDOW = 16
 """How many messages a server may send before the leader answers."""
@@ -228,11 +227,11 @@ class Inbox:
 
     def __init__(self, term: int) -> None:
         self.term = term
-        self._streams: dict[tuple[str, int], _Stream] = {}
+        self._streams: dict[tuple[str, int], _Stream] = defaultdict(_Stream)
 
     def accept(self, sender: str, message: Propose) -> bool:
         """Return whether this message is the next one of its stream. Then carry it out, and call `answer`."""
-        stream = self._streams.setdefault((sender, message.stream), _Stream())
+        stream = self._streams[sender, message.stream]
         if not message.runs or stream.is_closed or message.id != stream.last_id + 1:
             return False
         stream.last_id += 1
@@ -457,13 +456,13 @@ class Forwarder:
             return
         self.accepted.append((sender, message, self._proposals.gathered_count))
         for number, (kind, commands) in enumerate(message.runs):
-            appended = self._proposals.gather_many(commands, kind, forward=False)
-            appended.addErrback(self._failed, sender, message, is_first=number == 0)
+            waiter = Relayed(partial(self._failed, sender, message, number == 0))
+            self._proposals.add(commands, kind, Many(len(commands), waiter))
 
-    def _failed(self, failure: Failure, sender: str, message: Propose, is_first: bool) -> None:
+    def _failed(self, sender: str, message: Propose, is_first: bool, error: Exception) -> None:
         """After `OutcomeUnknown` there is nothing to say: the sender has the index, and sees what becomes of it."""
-        if is_first and isinstance(failure.value, NotLeader | Stopped):
-            self._refuse(failure.value, sender, message)
+        if is_first and isinstance(error, NotLeader | Stopped):
+            self._refuse(error, sender, message)
 
     def _refuse(self, refusal: Refusal, sender: str, message: Propose) -> None:
         answer = Proposed(message.term, message.stream, message.id, ProposeOutcome.NOT_LEADING)

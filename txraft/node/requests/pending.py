@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Protocol
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
@@ -54,13 +55,21 @@ class OnlyHere(Deferred[Any]):
     """The Deferred of a request that fails with `NotLeader` if another server leads."""
 
 
-@dataclass(slots=True, eq=False)
-class Many:
+class Relayed(msgspec.Struct):
+    """The waiter for commands that another server has passed on. That server gets their results by itself."""
+
+    errback: Callable[[Exception], None]
+
+    def callback(self, results: object) -> None:
+        pass
+
+
+class Many(msgspec.Struct, eq=False):
     """The waiter for several commands that were proposed together. `results` are those of the first ones so far."""
 
     missing: int
     deferred: Waiter
-    results: list[object] = field(default_factory=list)
+    results: list[object] = msgspec.field(default_factory=list)
 
 
 _Waiter = Waiter | Many
@@ -127,8 +136,7 @@ class Batch:
             _fail(waiter, error, self._meters)
 
 
-@dataclass(slots=True, eq=False)
-class _Appended:
+class _Appended(msgspec.Struct, eq=False):
     """
     A batch that is in the log: the waiters for its entries, in the log's order.
 
@@ -212,11 +220,9 @@ class Proposals:
     def __bool__(self) -> bool:
         return bool(self._gathered or self._appended)
 
-    def gather_many(
-        self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, forward: bool = True
-    ) -> Deferred[Any]:
+    def gather_many(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND) -> Deferred[Any]:
         """Add several commands to the next batch, next to each other. Fires with the list of their results."""
-        waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
+        waiter: Deferred[Any] = Deferred()
         self.add(commands, kind, Many(len(commands), waiter))
         return waiter
 
@@ -257,8 +263,8 @@ class Proposals:
 
         Call `appended` next.
         """
-        self._begin(EntryKind.COMMAND)
-        gathered, self._before = self._before, []
+        gathered = [*self._before, (self._kind, self._commands)] if self._commands else self._before
+        self._before, self._commands = [], []
         self.gathered_count, self._turns, self._last_count = 0, 0, 1
         return gathered
 
@@ -290,7 +296,7 @@ class Proposals:
             kind, at = commands[at][0], at + len(part)
             size = sum(map(len, part)) + len(part) * ENTRY_OVERHEAD_BYTES
             # Several commands must be in one message, and the transport drops one that is too long.
-            if type(_deferred(waiter)) is OnlyHere or (len(part) > 1 and size > max_bytes):
+            if type(_deferred(waiter)) in (OnlyHere, Relayed) or (len(part) > 1 and size > max_bytes):
                 refused.append(waiter)
                 continue
             if not batches or batches[-1].size + size > max_bytes:
@@ -321,8 +327,8 @@ class Proposals:
 
         :param results: one for each entry of `run`; empty for entries that no client waits for.
         """
-        last_index, term = run.last_index, run.term
-        while self._appended and (self._appended[0].next_index <= last_index or self._appended[0].term < term):
+        term = run.term
+        while self._appended and (self._appended[0].next_index <= run.last_index or self._appended[0].term < term):
             appended = self._appended[0]
             if appended.term != term:
                 self._appended.popleft()
@@ -386,8 +392,7 @@ class Separate:
         self.callback([error] * (self.stop - self.first))
 
 
-@dataclass(slots=True, eq=False)
-class _Read:
+class _Read(msgspec.Struct, eq=False):
     """:ivar begun: the applied index and the first answers, if a slice has ended before the last one."""
 
     requests: Sequence[bytes]
@@ -415,8 +420,7 @@ class _Read:
         return answers
 
 
-@dataclass(slots=True, eq=False)
-class _ReadBatch:
+class _ReadBatch(msgspec.Struct, eq=False):
     """The reads of one turn. `deadline` counts while this server doesn't lead."""
 
     reads: deque[_Read]
