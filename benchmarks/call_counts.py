@@ -1,20 +1,18 @@
 """
 Counts the Python calls that one request costs in each layer: python benchmarks/call_counts.py
 
-The counts are the same on any computer, so they show changes that are too small for a clock. They are no limits: a new
-function may be worth its call. Comprehensions don't count, since they are calls only before Python 3.12.
+The counts are the same on any computer, so they show changes that are too small for a clock. Tests limit those of the
+node (`tests/node/test_budgets.py`), and those of links and log (`tests/net/test_costs.py`).
 
 Needs: pip install -e '.[test]'
 """
 
 from __future__ import annotations
 
-import contextlib
 import pathlib
 import sys
 import tempfile
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Mapping
 from types import FrameType
 
 from twisted.internet import defer
@@ -28,47 +26,16 @@ from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 sys.path.append(str(pathlib.Path(__file__).parents[1]))
-from tests.net.test_costs import append, entry, open_store
-from tests.node.test_budgets import one_by_one, quiet_cluster
-from tests.support import memory_links, simulated_clients
+from tests.net.test_costs import append, calls_of_a_message, calls_of_a_write
+from tests.node.test_budgets import calls_of_a_request, calls_of_a_tick
+from tests.support import simulated_clients
 from tests.support.client_bank import Bank
+from tests.support.counting_calls import counted, is_in
 from tests.support.kv import resp
 
-LONE_REQUESTS = 20
+SERVERS = ("leader", "follower", "other follower")
 PORTS = ("txraft.frontend", "txraft.kv.server", "txraft.typed.port")
 CLIENT = ("txraft.client", "txraft.typed.calls.methods")
-
-
-@contextlib.contextmanager
-def counted(account_of: Callable[[FrameType], object]) -> Iterator[Counter[object]]:
-    """Count each call in the account that `account_of` returns for its frame."""
-    calls: Counter[object] = Counter()
-
-    def note(frame: FrameType, event: str, _: object) -> None:
-        if event == "call" and not frame.f_code.co_name.endswith("comp>"):
-            calls[account_of(frame)] += 1
-
-    sys.setprofile(note)
-    try:
-        yield calls
-    finally:
-        sys.setprofile(None)
-
-
-def is_in(frame: FrameType, *modules: str) -> bool:
-    return frame.f_globals.get("__name__", "").startswith(modules)
-
-
-def node_of(frame: FrameType | None) -> object:
-    """Return the node for which a function of `node` or `core` runs, or None."""
-    if frame is None or not is_in(frame, "txraft.node", "txraft.core"):
-        return None
-    # The simulator's checks call the core, too.
-    while frame is not None and not is_in(frame, "txraft.testing"):
-        if frame.f_code.co_qualname.startswith("RaftNode.") and (node := frame.f_locals.get("self")):
-            return node
-        frame = frame.f_back
-    return None
 
 
 def layer_of(frame: FrameType) -> str | None:
@@ -80,16 +47,7 @@ def layer_of(frame: FrameType) -> str | None:
 
 def lone_request(method: str, asked: int) -> dict[str, float]:
     """Send one request at a time to the leader (0) or to a follower (1)."""
-    cluster, nodes = quiet_cluster()
-
-    def request() -> None:
-        getattr(nodes[asked], method)(b"")
-
-    one_by_one(cluster, request, 2)
-    with counted(node_of) as calls:
-        one_by_one(cluster, request, LONE_REQUESTS)
-    names = ("leader", "follower", "other follower")
-    return {name: calls[node] / LONE_REQUESTS for name, node in zip(names, nodes, strict=True)}
+    return dict(zip(SERVERS, calls_of_a_request(method, asked), strict=True))
 
 
 def redis_request(request: bytes, reply: bytes, connections: int, in_flight: int) -> dict[str, float]:
@@ -128,34 +86,7 @@ def typed_call(method: object, arguments: tuple[object, ...], clients: int, in_f
     return {name: calls[name] / len(outcomes) for name in ("ports", "client", "sessions", "new Deferreds")}
 
 
-def message(make: Callable[[], object]) -> dict[str, float]:
-    network = memory_links.Network()
-    sender, _ = memory_links.Server(network, "s1", "s2"), memory_links.Server(network, "s2", "s1")
-    network.run()
-    # The first one starts timers.
-    sender.send("s2", make())
-    network.run()
-    second = make()
-    with counted(lambda frame: is_in(frame, "txraft.")) as sending:
-        sender.send("s2", second)
-    with counted(lambda frame: is_in(frame, "txraft.")) as receiving:
-        network.run()
-    return {"sender": sending[True], "receiver": receiving[True]}
-
-
-def write() -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as directory:
-        store = open_store(pathlib.Path(directory))
-        store.write(None, [entry(1, b"x")])
-        store.find_room()
-        runs = [entry(2, b"x")]
-        with counted(lambda frame: is_in(frame, "txraft.")) as calls:
-            store.write(None, runs)
-        store.close()
-    return {"log": calls[True]}
-
-
-def show(what: str, counts: dict[str, float]) -> None:
+def show(what: str, counts: Mapping[str, float]) -> None:
     print(f"{what:44}", ", ".join(f"{name} {count:.1f}" for name, count in counts.items()), flush=True)
 
 
@@ -163,6 +94,7 @@ def main() -> None:
     for method in ("propose", "read"):
         for asked, place in enumerate(("the leader", "a follower")):
             show(f"{method} at {place}, one at a time", lone_request(method, asked))
+    show("tick of an idle cluster", dict(zip(SERVERS, calls_of_a_tick(), strict=True)))
     for words, reply in ((("SET", "a", "1"), b"+OK\r\n"), (("GET", "a"), b"$-1\r\n")):
         for connections, in_flight in ((100, 1), (1, 200)):
             counts = redis_request(resp(*words), reply, connections, in_flight)
@@ -170,9 +102,11 @@ def main() -> None:
     for name, method, arguments in (("command", Bank.deposit, ("ann", 1)), ("query", Bank.balance, ("ann",))):
         for clients, in_flight in ((30, 1), (1, 250)):
             show(f"typed {name}, {clients} × {in_flight} in flight", typed_call(method, arguments, clients, in_flight))
-    show("AppendEntries on a link", message(lambda: append(b"x")))
-    show("AppendEntriesResponse on a link", message(lambda: AppendEntriesResponse(1, 1, 1)))
-    show("write of one entry", write())
+    for message in (append(b"x"), AppendEntriesResponse(1, 1, 1)):
+        counts = dict(zip(("sender", "receiver"), calls_of_a_message(message), strict=True))
+        show(f"{type(message).__name__} on a link", counts)
+    with tempfile.TemporaryDirectory() as directory:
+        show("write of one entry", {"log": calls_of_a_write(pathlib.Path(directory))})
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What messages and records cost in memory, which doesn't depend on the speed of the computer."""
+"""What messages and records cost in memory and in calls. Neither depends on the speed of the computer."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from collections.abc import Callable
 
 from twisted.internet.task import Clock
 
+from tests.support import memory_links
+from tests.support.counting_calls import counted, is_in
 from txraft.core.log import EntryKind, EntryRun, LogSlice
-from txraft.core.messages import AppendEntries
+from txraft.core.messages import AppendEntries, AppendEntriesResponse, Message
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
+from txraft.net import dialling
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.store import LogStore
@@ -65,3 +68,51 @@ def test_the_log_keeps_no_copy_of_a_large_value(tmp_path):
     # The run's encoding, the record's payload and the record.
     assert copies_of(lambda: store.write(None, runs)) == (3, 0)
     store.close()
+
+
+def calls_of_a_message(message: Message) -> tuple[int, int]:
+    """Return txraft's calls at the sender and at the receiver."""
+    network = memory_links.Network()
+    sender, _ = memory_links.Server(network, "s1", "s2"), memory_links.Server(network, "s2", "s1")
+    network.run()
+    # The first one starts timers.
+    sender.send("s2", AppendEntriesResponse(1, 0, 0))
+    network.run()
+    with counted(lambda frame: is_in(frame, "txraft.")) as sending:
+        sender.send("s2", message)
+    with counted(lambda frame: is_in(frame, "txraft.")) as receiving:
+        network.run()
+    return sending[True], receiving[True]
+
+
+def calls_of_a_write(directory) -> int:
+    store = open_store(directory)
+    store.write(None, [entry(1, b"x")])
+    store.find_room()
+    runs = [entry(2, b"x")]
+    with counted(lambda frame: is_in(frame, "txraft.")) as calls:
+        store.write(None, runs)
+    store.close()
+    return calls[True]
+
+
+def test_a_message_and_a_write_stay_within_their_calls(tmp_path):
+    found = [*calls_of_a_message(append(b"x")), *calls_of_a_message(AppendEntriesResponse(1, 1, 1))]
+    found.append(calls_of_a_write(tmp_path))
+    assert all(0 < each <= most for each, most in zip(found, [13, 20, 11, 12, 28], strict=True)), found
+
+
+def test_a_message_for_several_peers_is_encoded_once(monkeypatch):
+    network = memory_links.Network()
+    sender = memory_links.Server(network, "s1", "s2 s3")
+    receivers = [memory_links.Server(network, name, "s1") for name in ("s2", "s3")]
+    network.run()
+    encoded, messages = [], [append(b"x"), append(b"y")]
+    monkeypatch.setattr(dialling, "encode_message", lambda each: encoded.append(each) or codec.encode_message(each))
+    for message in messages:
+        sender.transport.send("s2", message)
+        sender.transport.send("s3", message)
+    sender.transport.flush()
+    network.run()
+    assert encoded == messages
+    assert [receiver.received for receiver in receivers] == [[("s1", messages)]] * 2

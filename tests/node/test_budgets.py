@@ -1,14 +1,16 @@
-"""The cost of a batch and of a lone request in syncs, frames and flushes, which is the same on any computer."""
+"""The cost of a batch and of a lone request in syncs, frames, flushes and calls. It is the same on any host."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from statistics import median
 
 import pytest
 
+from tests.support.counting_calls import counted, node_of
 from txraft.core.leader import NOTICES_TO_ALL
-from txraft.core.messages import AppendEntriesResponse
+from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
@@ -128,11 +130,11 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
     flushes: Counter[RaftNode] = Counter()
     flush = RaftNode._flush
 
-    def counted(node, *args, **kwargs):
+    def noted(node, *args, **kwargs):
         flushes[node] += 1
         flush(node, *args, **kwargs)
 
-    monkeypatch.setattr(RaftNode, "_flush", counted)
+    monkeypatch.setattr(RaftNode, "_flush", noted)
     cluster, nodes = quiet_cluster()
     results: list[object] = []
 
@@ -148,6 +150,66 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
     assert len(results) == 2 + REQUESTS
     assert all(each <= most + 0.2 for each, most in zip(found, budgets, strict=True)), found
     assert found[0] > 1, "nothing was counted"
+
+
+def calls_of_a_request(method: str, asked: int) -> list[float]:
+    """Return the calls in `node` and `core` of the leader and both followers. The median leaves ticks out."""
+    cluster, nodes = quiet_cluster()
+    rows = []
+    for _ in range(REQUESTS + 1):
+        with counted(node_of) as calls:
+            one_by_one(cluster, lambda: getattr(nodes[asked], method)(b""), 1)
+        rows.append([calls[node] for node in nodes])
+    return [*map(median, zip(*rows, strict=True))]
+
+
+def calls_of_a_tick() -> list[float]:
+    """Return the same for a tick of an idle cluster, on average and with the heartbeats."""
+    cluster = settled_cluster()
+    nodes = sorted(cluster.running(), key=lambda node: node is not cluster.leader())
+    with counted(node_of) as calls:
+        cluster.run(160 * nodes[0].settings.tick_s)
+    return [calls[node] / 160 for node in nodes]
+
+
+SLACK = 2
+"""Calls beyond the budgets below. A feature that needs more should first save them elsewhere on the same path."""
+
+
+def assert_within(found: list[float], budgets: list[int]) -> None:
+    """A gain must lower the budget, too. Otherwise, the next feature could spend it unseen."""
+    assert found == pytest.approx(budgets, abs=SLACK)
+
+
+@pytest.mark.parametrize(
+    ("method", "asked", "budgets"),
+    [
+        ("propose", 0, [125, 73, 73]),
+        ("propose", 1, [153, 151, 73]),
+        ("read", 0, [73, 0, 30]),
+        ("read", 1, [58, 61, 30]),
+    ],
+)
+def test_a_lone_request_stays_within_its_calls(method, asked, budgets):
+    found = calls_of_a_request(method, asked)
+    if (method, asked) == ("read", 0):
+        found[1:] = sorted(found[1:])  # Either follower may be the quicker one.
+    assert_within(found, budgets)
+
+
+def test_a_tick_stays_within_its_calls():
+    """A server has 160 ticks a second, so a single request of 1 ms pays for a sixth of one."""
+    assert_within(calls_of_a_tick(), [84, 41, 41])
+
+
+def test_followers_that_are_equally_far_get_the_same_message(monkeypatch):
+    """So the transport encodes it once."""
+    cluster, (leader, _, _) = quiet_cluster()
+    send, sent = leader._transport.send, []
+    monkeypatch.setattr(leader._transport, "send", lambda to, message: (sent.append(message), send(to, message)))
+    one_by_one(cluster, lambda: leader.propose(b""), 1)
+    first, second = sent
+    assert isinstance(first, AppendEntries) and first is second
 
 
 def test_a_forwarded_write_costs_seven_frames():

@@ -293,7 +293,7 @@ def _encode_propose(message: Propose) -> dict[str, Any]:
 def _decode_propose(parsed: raft_pb2.Propose) -> Propose:
     runs = []
     for run in parsed.runs:
-        if run.kind not in _PROPOSED_KINDS or not run.data:
+        if int(run.kind) not in _PROPOSED_KINDS or not run.data:
             raise ProtocolError(f"invalid Propose: a run of kind {run.kind} with {len(run.data)} commands")
         runs.append((_KINDS[run.kind], run.data[:]))
     if not parsed.id:

@@ -1,0 +1,53 @@
+"""
+Counts txraft's own Python calls. The counts are the same on any computer, and with any version of Python or a library.
+
+Comprehensions don't count, since they are calls only before Python 3.12. Of generated methods, only `__init__` counts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from types import FrameType
+
+from txraft.node import RaftNode
+
+_ASKED_BY_CHECKS = ("RaftNode.failure", "RaftNode.identity")
+"""The simulator reads these after each event."""
+
+
+@contextlib.contextmanager
+def counted(account_of: Callable[[FrameType], object]) -> Iterator[Counter[object]]:
+    """Count each call in the account that `account_of` returns for its frame."""
+    calls: Counter[object] = Counter()
+
+    def note(frame: FrameType, event: str, _: object) -> None:
+        code = frame.f_code
+        is_own = code.co_name == "__init__" or not code.co_filename.startswith("<")
+        if event == "call" and is_own and not code.co_name.endswith("comp>"):
+            calls[account_of(frame)] += 1
+
+    before = sys.getprofile()
+    sys.setprofile(note)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(before)
+
+
+def is_in(frame: FrameType, *modules: str) -> bool:
+    return frame.f_globals.get("__name__", "").startswith(modules)
+
+
+def node_of(frame: FrameType | None) -> RaftNode | None:
+    """Return the node for which a function of `node` or `core` runs, or None."""
+    if frame is None or not is_in(frame, "txraft.node", "txraft.core") or frame.f_code.co_qualname in _ASKED_BY_CHECKS:
+        return None
+    # The simulator's checks call the core, too.
+    while frame is not None and not is_in(frame, "txraft.testing"):
+        if frame.f_code.co_qualname.startswith("RaftNode.") and (node := frame.f_locals.get("self")):
+            return node
+        frame = frame.f_back
+    return None
