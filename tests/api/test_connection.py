@@ -9,6 +9,7 @@ from txraft.api import connection
 from txraft.api.port import SMALL_BYTES
 
 CALL = b"POST /call/anything HTTP/1.1\r\nContent-Type: application/json\r\n"
+CHUNKS = CALL + b"Transfer-Encoding: chunked\r\n\r\n"
 UNKNOWN = b"GET /x HTTP/1.1\r\n\r\n"
 
 
@@ -32,6 +33,15 @@ def call(value):
         (CALL + b"Content-Length: " + b"9" * 5000 + b"\r\n\r\n", 400),
         (CALL + b"Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
         (CALL + b"Transfer-Encoding: chunked\r\n\r\nxyz\r\n", 400),
+        (CHUNKS + b"0x2\r\n{}\r\n0\r\n\r\n", 400),
+        (CHUNKS + b"1\r\n{}\r\n0\r\n\r\n", 400),
+        (CHUNKS + b"2;a\n{}\r\n0\r\n\r\n", 400),
+        (CHUNKS + b"2\r\n{}\n0\r\n\r\n", 400),
+        (CHUNKS + b"2\r\n{}\r\n0\r\nA: b\r\r\n\r\n", 400),
+        (CHUNKS + b"2;" + b"x" * 70_000, 431),
+        (CHUNKS + b"0\r\n" + b"A: b\r\n" * 12_000, 431),
+        (CALL + b"Content-Length: 2\x0b\r\n\r\n{}", 400),
+        (CALL + b"Transfer-Encoding: \x0bchunked\r\n\r\n0\r\n\r\n", 400),
         (CALL + b"A: b\r\n" * 6000 + b"\r\n", 431),
         (b"GET /" + b"x" * 20_000, 431),
         (b"\x16\x03\x01", 400),
@@ -83,8 +93,10 @@ SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
         CALL + b'Transfer-Encoding: chunked\r\n\r\nf;a=b\r\n{"value":\r\n\r\n7}\r\n0\r\nOrigin: null\r\n\r\n',
         CALL.replace(b"/call", b"HTTP://localhost:8080/call") + SEVEN,
         CALL.replace(b"/call", b"/./call") + SEVEN,
+        CALL + b"Cookie: a\x01\x1b\x7f\r\n" + SEVEN,
+        CHUNKS.replace(b"chunked", b"Chunked\t") + b'0B; a = b\r\n{"value":7}\r\n0;\r\nContent-Length: 11\r\n\r\n',
     ],
-    ids=["empty line", "upgrade", "identity", "folded", "no close", "trailer", "whole URL", "dot"],
+    ids=["empty line", "upgrade", "identity", "folded", "no close", "trailer", "whole URL", "dot", "control", "spaces"],
 )
 def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_next(ports, request_):
     for cut in range(len(request_)):

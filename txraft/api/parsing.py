@@ -1,7 +1,8 @@
 """
-Requests from a connection's bytes. httptools judges the syntax.
+Requests from a connection's bytes. httptools judges the syntax of each head.
 
-httptools can't pause, and has no limits. So each request has a parser of its own, which gets only that request's bytes.
+It never gets a body. It can't pause at the end of one, skips that of a request which offers another protocol, and
+refuses the spaces that RFC 9112 §7.1.1 allows in a chunk's first line.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ MAX_HEAD_BYTES = 17 << 10
 """The limit for the URL and all headers, with their line breaks."""
 
 MAX_TRAILER_BYTES = 64 << 10
-"""The limit for what follows a chunk's data."""
+"""The limit for the lines that follow a chunk's data."""
 
+_CHUNK = re.compile(rb"([0-9a-fA-F]+)(?:[ \t]*;[\t -~\x80-\xff]*)?")
 _FOLD = re.compile(rb"\r\n[ \t]+")
-_IGNORED = re.compile(rb"\r\n(?:upgrade:[^\r\n\0]*|transfer-encoding:[ \t]*identity[ \t]*)(?=\r\n)", re.IGNORECASE)
-_END_OF_EMPTY_LINE = re.compile(rb"\A\r?\n|\n\r\n")
-"""A body in chunks ends with an empty line, whose beginning may have come earlier."""
+_CONTROL = re.compile(rb"[\x01-\x08\x0b\x0c\x0e-\x1f\x7f]")
+_CODING = re.compile(rb"(\r\ntransfer-encoding:[ \t]*(?:chunked|(identity)))[ \t]*(?=\r\n)", re.IGNORECASE)
 
 
 class Request:
@@ -39,14 +40,17 @@ class Request:
     """
 
     def __init__(self, head: bytes) -> None:
-        """:raises HttpParserError, HttpParserUpgrade, Problem:"""
-        self.uri, self.size, self.is_complete = b"", 0, False
+        """:raises HttpParserError, Problem:"""
+        self.uri, self.size = b"", 0
         self.pieces: list[bytes] = []
-        self._trailer_bytes = 0
         self._lines: list[tuple[bytes, bytes]] = []
-        self._parser: HttpRequestParser | None
-        parser = self._parser = HttpRequestParser(self)
-        parser.feed_data(head)
+        parser = HttpRequestParser(self)
+        try:
+            parser.feed_data(head)
+        except HttpParserUpgrade:
+            # Java and `curl --http2` offer HTTP/2, and go on without it.
+            if parser.get_method() == b"CONNECT":
+                raise Problem(Kind.BAD_REQUEST, "this port is no proxy; use GET or POST") from None
         headers: dict[bytes, list[bytes]] = {}
         for name, value in self._lines:
             headers.setdefault(name.title(), []).append(value.strip(b" \t"))
@@ -61,6 +65,10 @@ class Request:
         self.method, self.headers, self.is_modern = parser.get_method(), headers, version == "1.1"
         self.is_last = not self.is_modern or asks_to_close(headers.get(b"Connection", ()))
         self.length = None if codings else int(headers.get(b"Content-Length", (b"",))[0].lstrip(b"0") or 0)
+        self.is_complete = self.length == 0
+        self._data_bytes = self.length or 0  # still to come before the next line
+        self._line_bytes = 0  # since the last data
+        self._on_line = Request._begin_chunk
 
     def take_body(self, buffer: bytearray) -> None:
         """
@@ -68,20 +76,41 @@ class Request:
 
         :raises Problem: the chunks are malformed.
         """
-        while buffer and self._parser is not None:
-            if self.length is None:
-                found = _END_OF_EMPTY_LINE.search(buffer)
-                count = found.end() if found else len(buffer)
-                self._trailer_bytes += count
-            else:
-                count = self.length - self.size
-            try:
-                self._parser.feed_data(buffer[:count])
-            except HttpParserError as error:
-                raise _malformed(error) from None
-            del buffer[:count]
-            if self._trailer_bytes > MAX_TRAILER_BYTES:
+        while buffer and not self.is_complete:
+            if self._data_bytes:
+                self.pieces.append(data := bytes(buffer[: self._data_bytes]))
+                del buffer[: len(data)]
+                self.size += len(data)
+                self._data_bytes -= len(data)
+                self._line_bytes, self.is_complete = 0, self.size == self.length
+                continue
+            count = buffer.find(b"\n") + 1
+            if self._line_bytes + (count or len(buffer)) > MAX_TRAILER_BYTES:
                 raise Problem(Kind.HEADERS_TOO_LARGE, f"the trailers have more than {MAX_TRAILER_BYTES} bytes")
+            if not count:
+                return
+            line, _, rest = bytes(buffer[:count]).partition(b"\r")
+            del buffer[:count]
+            self._line_bytes += count
+            if rest != b"\n":
+                raise _malformed("a line between the chunks doesn't end with CRLF")
+            self._on_line(self, line)
+
+    # -- the lines of a body in chunks
+
+    def _begin_chunk(self, line: bytes) -> None:
+        if not (found := _CHUNK.fullmatch(line)):
+            raise _malformed("a chunk doesn't begin with its size")
+        self._data_bytes = int(found[1], 16)
+        self._on_line = Request._end_chunk if self._data_bytes else Request._skip_trailer
+
+    def _end_chunk(self, line: bytes) -> None:
+        if line:
+            raise _malformed("a chunk is longer than its size")
+        self._on_line = Request._begin_chunk
+
+    def _skip_trailer(self, line: bytes) -> None:
+        self.is_complete = not line
 
     # -- called by httptools
 
@@ -89,17 +118,7 @@ class Request:
         self.uri += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Trailers come here, too. They never reach `headers`."""
         self._lines.append((name, value))
-
-    def on_body(self, data: bytes) -> None:
-        self.pieces.append(data)
-        self.size += len(data)
-        self._trailer_bytes = 0
-
-    def on_message_complete(self) -> None:
-        """The parser refers to this request. Without that cycle, both are freed at once."""
-        self.is_complete, self._parser = True, None
 
 
 def take_head(buffer: bytearray) -> Request | None:
@@ -121,25 +140,25 @@ def take_head(buffer: bytearray) -> Request | None:
             raise Problem(Kind.HEADERS_TOO_LARGE, why)
         # A client with another protocol, such as TLS, would wait in vain.
         HttpRequestParser(None).feed_data(buffer[: buffer.find(b"\n") + 1 or None])
-    except (HttpParserError, HttpParserUpgrade) as error:
+    except HttpParserInvalidURLError as error:
+        raise _malformed(error, "; the URL must be percent-encoded") from None
+    except HttpParserError as error:
         raise _malformed(error) from None
     return None
 
 
 def _parse(head: bytes) -> Request:
     """
-    httptools skips the body of a request that offers another protocol, as those of Java and `curl --http2` do. It also
-    refuses two old forms that this port accepts: folded lines, and the coding `identity`.
+    httptools refuses some forms that this port accepts: folded lines, the coding `identity`, a tab after `chunked`, and
+    a control character in a value. Such a character becomes a byte that no name, number or key may have.
     """
     try:
         return Request(head)
-    except (HttpParserError, HttpParserUpgrade):
+    except HttpParserError:
         first, _, headers = head.partition(b"\r\n")
-        return Request(first + _IGNORED.sub(b"", b"\r\n" + _FOLD.sub(b" ", headers)))
+        headers = b"\r\n" + _CONTROL.sub(b"\xff", _FOLD.sub(b" ", headers))
+        return Request(first + _CODING.sub(lambda found: b"" if found[2] else found[1], headers))
 
 
-def _malformed(error: Exception) -> Problem:
-    if isinstance(error, HttpParserUpgrade):
-        return Problem(Kind.BAD_REQUEST, "this port is no proxy; use GET or POST")
-    advice = "; the URL must be percent-encoded" if isinstance(error, HttpParserInvalidURLError) else ""
-    return Problem(Kind.BAD_REQUEST, f"this isn't valid HTTP/1.1 ({error}){advice}")
+def _malformed(why: object, advice: str = "") -> Problem:
+    return Problem(Kind.BAD_REQUEST, f"this isn't valid HTTP/1.1 ({why}){advice}")
