@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from txraft.node.state import Applier
 from txraft.testing.world.cluster import Cluster
 
 SLOW = b"slow"
@@ -79,6 +80,17 @@ def test_slow_commands_among_quick_ones_from_all_servers_cost_no_election(seed):
         clock = cluster.servers[server_id].clock
         clock.callLater(cluster.rng.uniform(0, 8), propose, cluster, server_id, command)
     require_no_election(cluster, leader_id, 20)
+
+
+@pytest.mark.parametrize("leader_s", [0.5, 1.5])
+def test_slow_commands_in_a_row_cost_no_election_although_the_servers_drift_apart(leader_s, monkeypatch):
+    # Like a typed machine, this one then returns after each slow command.
+    monkeypatch.setattr(Applier, "_chunk", property(lambda _: 1, lambda *_: None), raising=False)
+    cluster, leader_id, followers = led()
+    slow_down(cluster, **{leader_id: leader_s}, **dict.fromkeys(followers, 1.0))
+    for _ in range(5):
+        propose(cluster, leader_id, SLOW)
+    require_no_election(cluster, leader_id, 12)
 
 
 @pytest.mark.parametrize("fault", ["crash", "pause"])

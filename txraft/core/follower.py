@@ -167,11 +167,13 @@ class Follower(Role):
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
         self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
+        if self.busy_ticks or (raft.patience.ticks and self.elapsed_ticks > raft.settings.heartbeat_ticks + 1):
+            raft.patience.renew()
+        elif raft.patience.ticks:
+            raft.patience.heard()
         self.elapsed_ticks = 0
         self.busy_ticks = 0
         self.is_left = False
-        if raft.patience.ticks:
-            raft.patience.heard()
         raft.has_news = True
         if message.round > self.round:
             self.round, self._must_answer = message.round, True

@@ -69,6 +69,8 @@ class Leader(Role):
         self.silent_voters: tuple[str, ...] = ()
         """The voters that this leader hasn't heard for an election timeout, sorted. Found at each heartbeat."""
         self._check_elapsed_ticks = 0
+        self._has_quorum = True
+        """Whether the last check has found a quorum. Without one, this server only leads on after a slow command."""
         self._heartbeat_elapsed_ticks = 0
         self._heartbeat_due = True
         self._awaited_index = 0
@@ -183,8 +185,11 @@ class Leader(Role):
             is_stalled = progress.stalled_ticks >= self.raft.settings.stalled_disk_ticks
             heard[server_id] = progress.is_active and not is_stalled
             progress.is_active = False
-        if vote_result(self.raft.membership, heard) is VoteResult.WON:
+        had_quorum, self._has_quorum = self._has_quorum, vote_result(self.raft.membership, heard) is VoteResult.WON
+        if self._has_quorum and had_quorum:
             self.raft.patience.heard(within_ticks=self.raft.settings.max_election_ticks)
+        elif self._has_quorum:
+            self.raft.patience.renew()
         elif not self.raft.patience.ticks:
             self.step_down()
 

@@ -21,10 +21,10 @@ class Patience:
     :ivar ticks: how many ticks are left; 0 at all other times.
     """
 
-    __slots__ = ("_age_ticks", "_max_ticks", "_settle_ticks", "ticks")
+    __slots__ = ("_age_ticks", "_full_ticks", "_max_ticks", "_settle_ticks", "ticks")
 
     def __init__(self, heartbeat_ticks: int, max_election_ticks: int) -> None:
-        self.ticks = self._age_ticks = 0
+        self.ticks = self._full_ticks = self._age_ticks = 0
         self._settle_ticks, self._max_ticks = heartbeat_ticks, MAX_TIMEOUTS * max_election_ticks
 
     def begin(self, busy_ticks: int, waited_ticks: int = 0) -> None:
@@ -34,8 +34,12 @@ class Patience:
         :param waited_ticks: how long earlier entries took since it last heard the others. Without that, a follower with
             a backlog of slow commands would excuse a dead leader until it has applied them all.
         """
-        ticks = min(FACTOR * busy_ticks, self._max_ticks) - waited_ticks
-        self.ticks, self._age_ticks = max(self.ticks - busy_ticks, ticks, 0), 0
+        ticks, left = min(FACTOR * busy_ticks, self._max_ticks), max(self.ticks - busy_ticks, 0)
+        self.ticks, self._full_ticks, self._age_ticks = max(left, ticks - waited_ticks), max(left, ticks), 0
+
+    def renew(self) -> None:
+        """Note that the others were heard after a silence. They may be between two slow commands, so wait anew."""
+        self.ticks, self._age_ticks = self._full_ticks, 0
 
     def tick(self) -> None:
         """Count a tick. Call this only while `ticks` are left."""
