@@ -123,7 +123,7 @@ def measure(servers: list[Server], writer: Any, reader: Any) -> None:
     for thread in threads:
         thread.start()
     try:
-        wait_for(servers, "version 2 of Ledger is in force")
+        wait_for(servers, "version 2 of Ledger is active")
         print(f"from the first entry to the switch: {time.monotonic() - began:.1f} s")
         wait_for(servers, "No member needs")
         print(f"until the old file can go: {time.monotonic() - began:.1f} s")

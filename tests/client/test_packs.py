@@ -127,7 +127,7 @@ def test_a_pack_is_bounded_in_bytes_expected_time_and_kept_outcomes(call_us, win
     assert sizes(client) == expected
 
 
-def test_a_pack_in_doubt_is_repeated_byte_for_byte_although_callers_have_given_up():
+def test_a_pack_that_may_have_run_is_repeated_byte_for_byte_although_callers_have_given_up():
     client = allowed()
     first, second, third = send(client, add(1), add(2), add(3))
     [before] = sent(client)
@@ -179,15 +179,15 @@ def test_the_calls_of_a_pack_that_is_refused_for_good_are_tried_alone():
     assert [each.body for each in sent(client)] == [add(1), add(2)]
 
 
-@pytest.mark.parametrize("is_in_doubt", [False, True])
-def test_a_pack_is_divided_for_a_server_with_a_lower_limit_only_if_it_has_done_nothing(is_in_doubt):
+@pytest.mark.parametrize("may_have_run", [False, True])
+def test_a_pack_is_divided_for_a_server_with_a_lower_limit_only_if_it_has_done_nothing(may_have_run):
     client = allowed()
     ids = send(client, add(1, 300), add(2, 300))
-    client.refuse(Reason.OUTCOME_UNKNOWN if is_in_doubt else Reason.OVERLOADED)
+    client.refuse(Reason.OUTCOME_UNKNOWN if may_have_run else Reason.OVERLOADED)
     client.lose()
     client.reply(Welcome(1, (), "", 400, True))
-    assert sizes(client) == ([] if is_in_doubt else [1, 1])
-    assert [isinstance(client.outcomes.get(each), OutcomeUnknown) for each in ids] == [is_in_doubt] * 2
+    assert sizes(client) == ([] if may_have_run else [1, 1])
+    assert [isinstance(client.outcomes.get(each), OutcomeUnknown) for each in ids] == [may_have_run] * 2
 
 
 def test_a_pack_that_nobody_waits_for_frees_its_place():
@@ -199,18 +199,18 @@ def test_a_pack_that_nobody_waits_for_frees_its_place():
     assert client.commands == [("S", 4, 4, add(3))] and [*client.outcomes] == [1]
 
 
-@pytest.mark.parametrize("is_in_doubt", [False, True])
-def test_a_pack_moves_to_a_new_session_only_if_it_has_done_nothing(is_in_doubt):
+@pytest.mark.parametrize("may_have_run", [False, True])
+def test_a_pack_moves_to_a_new_session_only_if_it_has_done_nothing(may_have_run):
     client = allowed()
     ids = send(client, add(1), add(2))
-    if is_in_doubt:
+    if may_have_run:
         reconnect(client)
     client.refuse(Reason.SESSION_EXPIRED)
     client.sleep()
     client.grant("T")
     errors = {client.outcomes[each] for each in ids if each in client.outcomes}
-    assert [each.session for each in sent(client)] == ([] if is_in_doubt else ["T"])
-    assert [type(each) for each in errors] == [OutcomeUnknown] * 2 * is_in_doubt
+    assert [each.session for each in sent(client)] == ([] if may_have_run else ["T"])
+    assert [type(each) for each in errors] == [OutcomeUnknown] * 2 * may_have_run
 
 
 def test_a_pack_that_moves_to_a_new_session_waits_for_room_for_all_its_calls():

@@ -334,7 +334,7 @@ def test_after_its_deadline_a_command_that_a_server_may_have_taken_has_an_unknow
     assert type(client.outcomes[call]) is OutcomeUnknown
 
 
-def test_a_query_is_never_in_doubt() -> None:
+def test_a_query_never_has_an_unknown_outcome() -> None:
     client = Client(timeout_s=3)
     call = client.query()
     client.run()
@@ -375,7 +375,7 @@ def test_an_expired_session_is_replaced_for_commands_that_did_nothing() -> None:
 
 def test_an_expired_session_leaves_the_outcome_of_an_earlier_attempt_unknown() -> None:
     client = Client()
-    doubtful = client.command(b"doubtful")
+    unanswered = client.command(b"unanswered")
     client.open("S")
     client.lose()
     client.welcome()
@@ -384,7 +384,7 @@ def test_an_expired_session_leaves_the_outcome_of_an_earlier_attempt_unknown() -
     client.refuse(Reason.SESSION_EXPIRED)
     client.sleep()
     client.grant("T")
-    assert type(client.outcomes[doubtful]) is OutcomeUnknown
+    assert type(client.outcomes[unanswered]) is OutcomeUnknown
     assert client.commands == [("T", 1, 1, b"harmless")]
     client.answer()
     assert client.outcomes[harmless] == b"done"

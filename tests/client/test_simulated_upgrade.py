@@ -76,7 +76,7 @@ def test_no_call_fails_and_a_new_command_works_when_all_servers_have_it(seed: in
     cluster.check_replay()
 
 
-def test_a_new_leader_puts_the_version_in_force_before_any_command(monkeypatch: Any) -> None:
+def test_a_new_leader_activates_the_version_before_any_command(monkeypatch: Any) -> None:
     """Also if a client, an operator and the last vote come in the same turn. Else all servers would stop for good."""
     leaders: list[str] = []
     receive = RaftNode._receive
@@ -157,7 +157,7 @@ def shop(version: int, **sizes: int) -> Any:
     return type("Shop", (Machine,), body), size
 
 
-def test_a_newer_client_may_send_the_values_that_the_version_in_force_knows() -> None:
+def test_a_newer_client_may_send_the_values_that_the_active_version_knows() -> None:
     (old, _), (new, size) = shop(1, SMALL=1), shop(2, SMALL=1, LARGE=2)
     cluster = Cluster(machine_of=lambda server_id: TypedStateMachine(old))
     network = Network(cluster, 0)

@@ -25,7 +25,7 @@ class Timer:
 
 
 class Client:
-    """Stands for a client, its twins and its thread. `calls` has the renewals without an answer, by lock."""
+    """Stands for a client, its blocking clients and its thread. `calls` has the renewals without an answer, by lock."""
 
     keeper = None
 

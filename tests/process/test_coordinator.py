@@ -38,12 +38,12 @@ from datetime import timedelta
 from txraft.client import AsyncClient, connect
 from txraft.parts import Coordinator
 
-doubts = []
+warnings = []
 logging.getLogger("txraft").addHandler(handler := logging.Handler())
-handler.emit = lambda record: "may run again" in record.msg and doubts.append(record)
+handler.emit = lambda record: "may run again" in record.msg and warnings.append(record)
 with connect(Coordinator, sys.argv[1]) as cluster:
     for job in cluster.jobs.work(lease=timedelta(seconds=1)):
-        doubts.clear()
+        warnings.clear()
         with job:
             os.write(1, f"began {job.payload}\\n".encode())
             with contextlib.suppress(FileNotFoundError):
@@ -51,7 +51,7 @@ with connect(Coordinator, sys.argv[1]) as cluster:
                 os.rename(f"fault{job.payload}", f"used{job.payload}")
                 os.kill(os.getpid(), int(open(f"used{job.payload}").read()))
             time.sleep(0.03)
-        os.write(1, f"{'refused' if doubts else 'finished'} {job.payload}\\n".encode())
+        os.write(1, f"{'refused' if warnings else 'finished'} {job.payload}\\n".encode())
 """
 
 

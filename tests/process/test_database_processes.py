@@ -199,7 +199,7 @@ def test_a_rolling_deployment_migrates_the_tables_under_load(tmp_path, stack):
         (server.directory / "bank_v1.py").write_text(old)
         server.start(source)
         server.wait_until_ready()
-    servers[0].wait_for("version 2 of Shop is in force")
+    servers[0].wait_for("version 2 of Shop is active")
     servers[0].kill()
     servers[0].start()
     count = orders.end()

@@ -75,7 +75,7 @@ def test_no_start_blames_an_entry_for_a_refused_class(tmp_path, stack, place, is
         without += "from twisted.internet.defer import Deferred; k.take = lambda _: Deferred(); "
         command = [sys.executable, "-B", "-c", without + TWISTD[-1], "-n", "--pidfile=", "raftcore"]
         server.process = stack.enter_context(started(command, server.directory))
-        server.wait_for("version 2 of Bank is in force")
+        server.wait_for("version 2 of Bank is active")
         assert balance(server) == 5020
     stop(server) if place == "snapshot" else server.kill()
 

@@ -69,7 +69,7 @@ def test_a_blocking_client_calls_watches_and_uses_helpers(tmp_path: pathlib.Path
         assert remote.is_closed
         with pytest.raises(Unavailable, match="closed"):
             remote.run(remote.call(shop.mails.size))
-        assert remote.run(remote.twin().call(shop.mails.size)) == 2, "a twin outlives its client"
+        assert remote.run(remote.twin().call(shop.mails.size)) == 2, "a blocking client outlives its client"
 
     beside_a_server(tmp_path, program)
 
@@ -89,21 +89,23 @@ def test_a_generic_machine_is_served_and_called_as_the_root(tmp_path: pathlib.Pa
     beside_a_server(tmp_path, program, Queue[Mail])
 
 
-def test_another_thread_ends_the_wait_of_a_twin_and_its_session_is_used_again(tmp_path: pathlib.Path) -> None:
+def test_another_thread_ends_the_wait_of_a_blocking_client_whose_session_is_used_again(
+    tmp_path: pathlib.Path,
+) -> None:
     def program(address: str) -> None:
         with connect(Shop, address) as shop:
             for size in (1, 2, 3):
-                twin = shop.notes.remote().twin()
-                assert twin.run(twin.call(shop.notes.put, "a")) == size
+                blocking = shop.notes.remote().twin()
+                assert blocking.run(blocking.call(shop.notes.put, "a")) == size
 
-                def close_soon(_: int, twin: Remote = twin) -> bool:
-                    threading.Timer(0.02, twin.close).start()
+                def close_soon(_: int, blocking: Remote = blocking) -> bool:
+                    threading.Timer(0.02, blocking.close).start()
                     return False
 
                 with pytest.raises(Unavailable, match="closed"):
-                    twin.run(twin.wait(close_soon, shop.notes.size))
+                    blocking.run(blocking.wait(close_soon, shop.notes.size))
                 with pytest.raises(Unavailable, match="closed"):
-                    twin.run(twin.sleep(3600))
+                    blocking.run(blocking.sleep(3600))
 
     async def main() -> None:
         async with served(tmp_path) as (server, address):
@@ -129,8 +131,8 @@ async def use(client: Any, run: Callable[[Any], Awaitable[Any]]) -> None:
     assert await run(first(client.watch(Shop.mails.size))) == 1
     remote = mails.remote()
     await run(remote.sleep(0.001))
-    twin = remote.twin()
-    assert (await asyncio.to_thread(twin.run, twin.call(mails.take))).payload == Mail("ann")
+    blocking = remote.twin()
+    assert (await asyncio.to_thread(blocking.run, blocking.call(mails.take))).payload == Mail("ann")
     with pytest.raises(RuntimeError, match="use `await`"):
         remote.run(mails.next())
     with pytest.raises(TypeError, match=r"use `await client.call\(Shop.mails.size"):
@@ -177,12 +179,12 @@ def test_clients_and_servers_for_asyncio_and_twisted_call_watch_and_use_helpers(
 def test_a_reader_can_query_a_part_and_not_change_it(tmp_path: pathlib.Path) -> None:
     def program(address: str) -> None:
         with connect(Shop, address, user="ann", password="a long password") as shop:
-            twin = shop.notes.remote().twin()
-            assert shop.notes.size() == twin.run(twin.call(shop.notes.size)) == 0
+            blocking = shop.notes.remote().twin()
+            assert shop.notes.size() == blocking.run(blocking.call(shop.notes.size)) == 0
             with pytest.raises(NotAllowed, match="may only read"):
                 shop.notes.put("a")
             with pytest.raises(NotAllowed, match="may only read"):
-                twin.run(twin.call(shop.notes.take))
+                blocking.run(blocking.call(shop.notes.take))
 
     async def main() -> None:
         async with served(tmp_path) as (server, address):
@@ -196,7 +198,7 @@ def test_a_reader_can_query_a_part_and_not_change_it(tmp_path: pathlib.Path) -> 
 
 
 @pytest.mark.long
-def test_a_twin_reaches_the_cluster_while_its_embedded_server_is_blocked(tmp_path: pathlib.Path) -> None:
+def test_a_blocking_client_reaches_the_cluster_while_its_embedded_server_is_blocked(tmp_path: pathlib.Path) -> None:
     own, *others = settings(tmp_path, 3)
     is_over = threading.Event()
 
@@ -208,9 +210,9 @@ def test_a_twin_reaches_the_cluster_while_its_embedded_server_is_blocked(tmp_pat
         async with txraft.serve(Shop, **own) as server:
             notes = server.part(Shop.notes)
             await notes.remote().call(notes.put, "a")
-            twin = notes.remote().twin()
+            blocking = notes.remote().twin()
             # This blocks the loop of the server.
-            assert twin.run(twin.call(notes.put, "b")) == 2
+            assert blocking.run(blocking.call(notes.put, "b")) == 2
 
     thread = threading.Thread(target=lambda: asyncio.run(serve_others()))
     thread.start()

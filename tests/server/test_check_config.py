@@ -31,7 +31,7 @@ async def check(project, monkeypatch):
         machine = project.load("bank:Bank", {"bank.py": source(version)})
         async with project.serving(machine) as server:
             await server.call(machine.add, 1)
-            while server.node.machine.in_force.schemas[""].version != version:
+            while server.node.machine.active.schemas[""].version != version:
                 await asyncio.sleep(0.01)
             await server.call(machine.add, 1)
             shutil.copytree(project.data_dir, project.directory / f"crashed-{version}")

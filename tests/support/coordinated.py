@@ -82,7 +82,7 @@ class _Port:
     async def query(self, call, end, narrow=None):
         outcome = await self._node.read(call)
         if outcome[:1] == b"?":
-            narrow(call, self._node.machine.methods_in_force())
+            narrow(call, self._node.machine.active_methods())
         return outcome
 
     async def watch(self, call, seen, end):

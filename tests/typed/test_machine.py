@@ -99,7 +99,7 @@ class Auction(Machine):
 
 
 def founded(machine: type[Machine], level: Level = CURRENT) -> TypedStateMachine:
-    """A replica whose version is in force, in a cluster whose members all have this level."""
+    """A replica whose version is active, in a cluster whose members all have this level."""
     replica = TypedStateMachine(machine)
     replica.apply(1, [replica.next_upgrade(level, True)], 0)
     return replica

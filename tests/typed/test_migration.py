@@ -551,6 +551,6 @@ def test_a_server_warns_of_a_command_whose_result_old_clients_cannot_read():
         def add(self, amount: int) -> str:
             return ""
 
-    [doubt] = TypedPlugin(Texts).doubts()
-    assert doubt.startswith("Texts.add returns str, but it returned int in version 1.")
+    [warning] = TypedPlugin(Texts).doubts()
+    assert warning.startswith("Texts.add returns str, but it returned int in version 1.")
     assert TypedPlugin(bank.Bank).doubts() == []

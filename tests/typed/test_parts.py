@@ -72,9 +72,9 @@ def test_each_object_has_parts_of_its_own_that_see_its_time() -> None:
 
 def test_a_copy_has_its_own_time() -> None:
     shop = Shop()
-    twin = copy.deepcopy(shop)
-    twin.elapsed = HOUR
-    assert (twin.locks.elapsed, shop.locks.elapsed) == (HOUR, timedelta())
+    copied = copy.deepcopy(shop)
+    copied.elapsed = HOUR
+    assert (copied.locks.elapsed, shop.locks.elapsed) == (HOUR, timedelta())
 
 
 def test_a_part_gets_settings_from_a_value_or_a_subclass() -> None:
@@ -151,8 +151,8 @@ def test_two_base_classes_with_timers_work_as_before_and_get_a_warning() -> None
         def wake(self) -> None:
             Leases.wake(self)
 
-    [doubt] = TypedPlugin(Both).doubts()
-    assert doubt.startswith("the timer of Doors never fires in Both, because Leases.wake hides it; make them parts")
+    [warning] = TypedPlugin(Both).doubts()
+    assert warning.startswith("the timer of Doors never fires in Both, because Leases.wake hides it; make them parts")
     assert TypedPlugin(Joined).doubts() == []
     replica = started(Both)
     apply(replica, Both.take, "a", 1)
@@ -361,8 +361,8 @@ def test_the_source_of_parts_is_checked_except_for_helpers_and_the_leaders_metho
     assert TypedPlugin(Shop).doubts() == []
     with pytest.raises(ConfigError, match=r"Clocked.stamp uses datetime.datetime.now"):
         require_deterministic(owner(a=owner(b=Clocked)))
-    [doubt] = TypedPlugin(Peeking).doubts()
-    assert "Peeking.peek is a @query, but changes self.notes" in doubt
+    [warning] = TypedPlugin(Peeking).doubts()
+    assert "Peeking.peek is a @query, but changes self.notes" in warning
 
 
 # -- timers
@@ -496,7 +496,7 @@ def test_a_part_changes_at_one_entry_without_a_new_version_of_its_owner() -> Non
     entry = new.upgrade
     with capturedLogs() as events:
         upgrade(new)
-    assert [*map(formatEvent, events)] == ["version 2 of Owner.locks is in force"]
+    assert [*map(formatEvent, events)] == ["version 2 of Owner.locks is active"]
     apply(new, after.locks.take, "b", 1)
     new.apply(6, [entry], 0)  # type: ignore[list-item]
     assert (new.version_in_force, new.parts_in_force, new.upgrade) == (1, {"locks": 2}, None)

@@ -94,8 +94,8 @@ def test_an_initial_value_that_changes_is_served_with_a_warning(kind, value, war
     members = {"a": value}
     if is_in_init:
         kind, members = kind | None if kind is not Any else kind, {"__init__": lambda self: setattr(self, "a", value)}
-    [doubt] = TypedPlugin(shop(kind, **members)).doubts()
-    assert warning in doubt
+    [found] = TypedPlugin(shop(kind, **members)).doubts()
+    assert warning in found
 
 
 @pytest.mark.parametrize(
@@ -117,5 +117,5 @@ def test_a_value_that_stays_gets_no_warning(kind, value):
 )
 def test_checks_of_pydantic_that_never_run_are_served_with_a_warning(kind, warning):
     assert Codec(kind).decode(msgspec.msgpack.encode([{"size": -1} if kind == list[Checked] else -1]))
-    [doubt] = TypedPlugin(shop(kind)).doubts()
-    assert warning in doubt
+    [found] = TypedPlugin(shop(kind)).doubts()
+    assert warning in found

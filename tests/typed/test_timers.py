@@ -36,7 +36,7 @@ class Locks(Machine):
 
 
 def founded(machine: type[Machine]) -> TypedStateMachine:
-    """A replica whose version is in force."""
+    """A replica whose version is active."""
     replica = TypedStateMachine(machine)
     replica.apply(1, [replica.upgrade], 0)
     return replica

@@ -141,7 +141,7 @@ def narrowed(old, new, *args):
     """Return what servers with either class make of a call of the newer client; None if it must wait."""
     replicas = [founded(old), TypedStateMachine(new)]
     replicas[1].restore(replicas[0].snapshot())
-    data = narrow(new.take, encode_call(new.take, args, {}), replicas[0].methods_in_force())
+    data = narrow(new.take, encode_call(new.take, args, {}), replicas[0].active_methods())
     if not data:
         return None
     assert [replica.apply(2, [data], 0)[0][:1] for replica in replicas] == [b"=", b"="]
@@ -177,5 +177,5 @@ def test_a_new_parameter_may_be_passed_with_its_default():
 
 def test_a_call_of_a_class_that_is_no_later_version_stays_refused():
     other = machine_taking(int, int)
-    methods = founded(machine_taking(int, int | None)).methods_in_force()
+    methods = founded(machine_taking(int, int | None)).active_methods()
     assert narrow(other.take, encode_call(other.take, (1, 2), {}), methods) == b""

@@ -100,10 +100,10 @@ def test_all_replicas_change_at_the_same_entry() -> None:
     assert early.snapshot() == late.snapshot()
 
 
-def test_the_log_says_which_version_is_in_force() -> None:
+def test_the_log_says_which_version_is_active() -> None:
     with capturedLogs() as events:
         upgrade(TypedStateMachine(New))
-    assert [formatEvent(event) for event in events] == ["version 2 of Old is in force"]
+    assert [formatEvent(event) for event in events] == ["version 2 of Old is active"]
 
 
 def test_an_upgrade_that_another_leader_has_made_is_ignored() -> None:

@@ -67,11 +67,11 @@ class Exchange(BaseExchange):
     A request on a connection of this server.
 
     :ivar is_passed: whether it was passed to another server, or has waited for one.
-    :ivar is_in_doubt: whether an earlier attempt to pass it on may have been executed.
+    :ivar may_have_run: whether an earlier attempt to pass it on may have been executed.
     :ivar waiting: when it began to wait for a server that serves, and when there last was a leader; else None.
     """
 
-    is_streaming = is_passed = is_in_doubt = False
+    is_streaming = is_passed = may_have_run = False
     waiting: tuple[float, float] | None = None
     _last_result = b""
 
@@ -113,7 +113,7 @@ class Exchange(BaseExchange):
         if self.is_streaming:
             self.send_event(b"event: problem\ndata: %b\n\n" % body)
             self.end_stream()
-        elif self.is_in_doubt and status not in _MAY_BE_DONE:
+        elif self.may_have_run and status not in _MAY_BE_DONE:
             why = f"a server may have executed the command, and a further attempt has failed with the status {status}"
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
         else:

@@ -127,9 +127,9 @@ class Passer:
             return False
         exchange.is_passed = True
         exchange.on_over = exchange.on_caught_up = exchange.on_users = None
-        exchange.is_submitted = exchange.is_in_doubt
+        exchange.is_submitted = exchange.may_have_run
         if isinstance(error, OutcomeUnknown):
-            self.begin_again(exchange, str(error), is_in_doubt=True)
+            self.begin_again(exchange, str(error), may_have_run=True)
         elif leader_id is None or not self._route_to(leader_id).send(exchange, self._parts):
             self.begin_again(exchange, str(refusal))
         return True
@@ -140,18 +140,18 @@ class Passer:
             route = self._routes[leader_id] = _Route(self._host.tunnels.open(leader_id), self.begin_again)
         return route
 
-    def begin_again(self, exchange: Exchange, why: str, is_in_doubt: bool = False) -> None:
+    def begin_again(self, exchange: Exchange, why: str, may_have_run: bool = False) -> None:
         """
         Begin a request again after a pause, or fail it because of `why`.
 
-        :param is_in_doubt: whether the last attempt may have been executed.
+        :param may_have_run: whether the last attempt may have been executed.
         """
         exchange.on_over = exchange.on_caught_up = None
-        is_in_doubt &= exchange.method == b"POST" and not exchange.is_streaming
-        if is_in_doubt and b"Idempotency-Key" not in exchange.headers:
+        may_have_run &= exchange.method == b"POST" and not exchange.is_streaming
+        if may_have_run and b"Idempotency-Key" not in exchange.headers:
             exchange.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
             return
-        exchange.is_submitted = exchange.is_in_doubt = exchange.is_in_doubt or is_in_doubt
+        exchange.is_submitted = exchange.may_have_run = exchange.may_have_run or may_have_run
         pause_s = self._pause_s(exchange)
         if pause_s is None:
             exchange.connection.is_last = True

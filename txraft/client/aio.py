@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Generic, TypeVar, cast
 
-from txraft.client.blocking import RECEIVE_BYTES, Twins
+from txraft.client.blocking import RECEIVE_BYTES, BlockingPool
 from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
@@ -59,13 +59,13 @@ class AsyncClient(Generic[M]):
         loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
-        self._twins = Twins(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
+        self._pool = BlockingPool(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         assert self._driver is not None
         self._driver.close()
-        self._twins.close()
+        self._pool.close()
 
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
@@ -113,7 +113,7 @@ class AsyncClient(Generic[M]):
         assert self._driver is not None, "use the client in `async with`"
         protocol = self._driver.protocol
         caller = LoopCaller(
-            self._outcome, asyncio.sleep, time.monotonic, self._twins.twin, lambda: protocol.is_closed, is_asyncio=True
+            self._outcome, asyncio.sleep, time.monotonic, self._pool.caller, lambda: protocol.is_closed, is_asyncio=True
         )
         return part_for(self._arguments[0], part, caller)
 

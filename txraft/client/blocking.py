@@ -38,7 +38,7 @@ RECEIVE_BYTES = 64 << 10
 """From 128 KiB on, the C library would map and unmap the memory for each `recv`."""
 
 MAX_IDLE = 8
-"""So many connections of a client's twins stay open for their next calls."""
+"""A `BlockingPool` keeps this many connections open for later calls."""
 
 LOST_S = 1.0
 """
@@ -124,7 +124,7 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
     """
     if not isinstance(query, _Method):
         raise TypeError(f"{query!r} can't be watched; pass a query of an object from `connect`, such as bank.balance")
-    client = query.client.twin()
+    client = query.client.clone()
     seen = b""
     try:
         while True:
@@ -141,7 +141,7 @@ class BlockingClient(Protocol):
         self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None = None
     ) -> bytes | Exception: ...
 
-    def twin(self) -> BlockingClient: ...
+    def clone(self) -> BlockingClient: ...
 
     def caller(self) -> Caller: ...
 
@@ -253,20 +253,20 @@ class _Client:
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickled, (self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol.numbering)
 
-    def twin(self) -> _Client:
+    def clone(self) -> _Client:
         """Return a client with the same settings, and a connection of its own. It is for one thread."""
-        twin = object.__new__(_Client)
-        vars(twin).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
-        twin._begin(self._protocol.numbering)
-        return twin
+        clone = object.__new__(_Client)
+        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
+        clone._begin(self._protocol.numbering)
+        return clone
 
     def _begin(self, numbering: Numbering) -> None:
         """Begin without a connection, a session and calls."""
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
         self._protocol.numbering = numbering
-        self._twins = Twins(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
-        self._helping = self._twins.twin()
+        self._pool = BlockingPool(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
+        self._helping = self._pool.caller()
         if self.is_closed:
             self._protocol.close(monotonic())
             self._helping.close()
@@ -292,7 +292,7 @@ class _Client:
 
     # -- in any thread
 
-    def caller(self) -> Twin:
+    def caller(self) -> BlockingCaller:
         """Return what makes the calls of helpers. Each of those can be ended from another thread."""
         self._notice_fork()
         return self._helping
@@ -497,7 +497,7 @@ class _Client:
 
     def _close(self) -> None:
         self._helping.close()
-        self._twins.close()
+        self._pool.close()
         self._protocol.close(monotonic())
         self._disconnect()
         self._bell = None
@@ -548,16 +548,18 @@ class _Flag:
 
 @attrs.frozen
 class _Limit:
-    """What ends a call of a twin before the client's timeout."""
+    """What ends a call of a `BlockingCaller` before the client's timeout."""
 
     closed: _Flag
     timeout_s: float
     deadline: float
 
 
-class Twins:
+class BlockingPool:
     """
-    The connections of one client's twins. Each call borrows one, with its session. Any thread may use this.
+    The connections that one client's `BlockingCaller` objects share.
+
+    Each call borrows a connection, with its session. Any thread may use the pool.
 
     :param known: the client's own protocol object, which has learned the other servers.
     """
@@ -571,9 +573,9 @@ class Twins:
         self._backgrounds: dict[int, Background] = {}
         self._is_closed = False
 
-    def twin(self) -> Twin:
-        """See `Remote.twin`."""
-        return Twin(self)
+    def caller(self) -> BlockingCaller:
+        """Return a new caller that uses this pool. See `Remote.twin`."""
+        return BlockingCaller(self)
 
     def background(self) -> Background:
         """Return the client's thread in this process. A forked child lacks that of its parent."""
@@ -599,7 +601,7 @@ class Twins:
             self._keep(0 if self._is_closed else MAX_IDLE)
 
     def close(self) -> None:
-        """Keep no connection open from now on. Twins go on working, so that they can give back what they hold."""
+        """Keep no connection open from now on. The callers still work, so that they can release locks and jobs."""
         self._is_closed = True
         self._keep(0)
 
@@ -609,14 +611,14 @@ class Twins:
                 self._idle.pop(0).close()
 
 
-class Twin:
+class BlockingCaller:
     """A blocking `Caller`. It can be closed from another thread."""
 
     is_blocking = True
     is_asyncio = False
 
-    def __init__(self, twins: Twins) -> None:
-        self._twins = twins
+    def __init__(self, pool: BlockingPool) -> None:
+        self._pool = pool
         self._closed = _Flag()
         self._busy: set[_Client] = set()
 
@@ -632,7 +634,7 @@ class Twin:
         if self.is_closed:
             return Unavailable(_CLOSED)
         timeout_s = inf if timeout_s is None else timeout_s
-        with self._twins.borrowed() as client:
+        with self._pool.borrowed() as client:
             self._busy.add(client)
             try:
                 return client.outcome(
@@ -650,13 +652,13 @@ class Twin:
         """See `Remote`."""
         return monotonic()
 
-    def twin(self) -> Twin:
+    def twin(self) -> BlockingCaller:
         """See `Remote`."""
-        return Twin(self._twins)
+        return BlockingCaller(self._pool)
 
     def background(self) -> Background:
-        """See `Twins`."""
-        return self._twins.background()
+        """See `BlockingPool`."""
+        return self._pool.background()
 
     def close(self) -> None:
         """See `Remote`."""

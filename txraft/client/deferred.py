@@ -14,7 +14,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
-from txraft.client.blocking import Twins
+from txraft.client.blocking import BlockingPool
 from txraft.client.driver import Driver, Link, Start, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
@@ -61,7 +61,7 @@ class DeferredClient(Generic[M]):
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
         self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=(user, password))
         self._machine = machine
-        self._twins = Twins(servers, timeout, tls_dir, (user, password), self._driver.protocol)
+        self._pool = BlockingPool(servers, timeout, tls_dir, (user, password), self._driver.protocol)
         if not getattr(reactor, "running", True):
             # twistd reads a .tac file, and then forks to become a daemon.
             self._driver.pid = None
@@ -112,7 +112,7 @@ class DeferredClient(Generic[M]):
 
     def close(self, why: str = "the client was closed") -> None:
         """End the connection. Calls without a result fail, and the error says `why`."""
-        self._twins.close()
+        self._pool.close()
         self._driver.close(why)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
@@ -136,7 +136,7 @@ def caller_of(client: DeferredClient[Any]) -> LoopCaller:
     reactor, protocol = client._reactor, client._driver.protocol
     sleep = partial(deferLater, reactor)
     return LoopCaller(
-        client._outcome, sleep, reactor.seconds, client._twins.twin, lambda: protocol.is_closed, is_asyncio=False
+        client._outcome, sleep, reactor.seconds, client._pool.caller, lambda: protocol.is_closed, is_asyncio=False
     )
 
 

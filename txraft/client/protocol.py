@@ -121,7 +121,7 @@ _each: Callable[[Iterable[object]], None] = deque[object](maxlen=0).extend
 """Exhausts an iterator, much faster than a loop."""
 
 Narrow = Callable[[bytes, bytes], bytes]
-"""Gets a call and `Result.methods`. Returns the call as the version in force has it, or empty bytes."""
+"""Gets a call and `Result.methods`. Returns the call as the active version has it, or empty bytes."""
 
 
 @attrs.define(eq=False)
@@ -173,7 +173,7 @@ class _Call(msgspec.Struct, eq=False):
     :ivar max_age_ms: for a stale query, its bound; else 0.
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
-    :ivar is_in_doubt: whether an attempt may have been carried out, although it has no answer.
+    :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
     :ivar is_alone: whether it must not travel in a pack.
     :ivar pack: the pack in which it travels.
     :ivar members: the calls of a pack.
@@ -192,7 +192,7 @@ class _Call(msgspec.Struct, eq=False):
     session: _Session | None = None
     sequence: int = 0
     refusals: int = 0
-    is_in_doubt: bool = False
+    may_have_run: bool = False
     is_over: bool = False
     is_alone: bool = False
     pack: _Call | None = None
@@ -574,7 +574,7 @@ class ClientProtocol:
         self._connect_at = now + (self._pause_s(self._moves) if self._moves else 0)
         self._moves += 1
         for call in connection.pending.values():
-            call.is_in_doubt = True
+            call.may_have_run = True
         for call in connection.watches.values():
             self._unconfirm(call, now)
         self._is_opening = False
@@ -645,7 +645,7 @@ class ClientProtocol:
         self._send_again(members)
 
     def _send_narrowed(self, call: _Call, refusal: Result, now: float) -> bool:
-        """Send a call again that the version in force has refused. Return False if that version has no such call."""
+        """Send a call again that the active version has refused. Return False if that version has no such call."""
         narrow, call.narrow = call.narrow, None
         plain = marked(call.body, call.mark)
         if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}):
@@ -657,7 +657,7 @@ class ClientProtocol:
         # This is another command, so it needs another sequence. The first one did nothing.
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
-        call.body, call.session, call.is_in_doubt = body, None, False
+        call.body, call.session, call.may_have_run = body, None, False
         self._unconfirm(call, now)
         self._send_again([call])
         return True
@@ -704,7 +704,7 @@ class ClientProtocol:
             return refused.text or "not the leader"
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
-        elif refused.reason is Reason.REFUSED and call.members and not call.is_in_doubt:
+        elif refused.reason is Reason.REFUSED and call.members and not call.may_have_run:
             # Its calls alone may be welcome, for example if the leader has a lower `max_command_bytes`.
             members = self._unpack(call)
             for member in members:
@@ -715,7 +715,7 @@ class ClientProtocol:
         else:
             if refused.reason is Reason.SESSION_EXPIRED and call.session is self._session:
                 self._session = None
-            call.is_in_doubt |= refused.reason is Reason.OUTCOME_UNKNOWN
+            call.may_have_run |= refused.reason is Reason.OUTCOME_UNKNOWN
             self._problem = refused.text
             if not self._refused:
                 self._retry_at = now + self._pause_s(call.refusals)
@@ -837,7 +837,7 @@ class ClientProtocol:
             return True
         if self._session is None:
             return False
-        if call.session is not self._session and call.is_in_doubt:
+        if call.session is not self._session and call.may_have_run:
             self._fail(call, SessionExpired(call.session.id if call.session else ""))
             return True
         return call.session is self._session or self._session.add(call)
@@ -892,13 +892,13 @@ class ClientProtocol:
 
     def _stop_waiting(self, call: _Call, why: str) -> None:
         sent = call.pack or call
-        if sent.is_in_doubt or (self._connection is not None and sent.id in self._connection.pending):
-            call.is_in_doubt = True
+        if sent.may_have_run or (self._connection is not None and sent.id in self._connection.pending):
+            call.may_have_run = True
         self._fail(call, Unavailable(why))
 
     def _fail(self, call: _Call, error: Refusal) -> None:
         """End a call of which the last attempt did nothing. An earlier attempt may still be carried out."""
-        is_unknown = call.is_in_doubt and call.kind is COMMAND
+        is_unknown = call.may_have_run and call.kind is COMMAND
         self._end(call, OutcomeUnknown(0, str(error)) if is_unknown else error)
 
     def _end(self, call: _Call, outcome: bytes | Exception) -> None:
@@ -931,7 +931,7 @@ def _must_unpack(pack: _Call, welcome: Welcome) -> bool:
     know that the outcome is unknown. In any other pack, such a caller was told that nothing was done.
     """
     is_unfit = pack.wanted < len(pack.members) or len(pack.body) > welcome.max_command_bytes
-    return is_unfit and not pack.is_in_doubt
+    return is_unfit and not pack.may_have_run
 
 
 def _request(call: _Call, lowest: int, welcome: Welcome) -> Request:

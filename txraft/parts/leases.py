@@ -256,10 +256,10 @@ async def say_goodbye(remote: Remote, command: Callable[..., object], *arguments
         await remote.within(GOODBYE_S).call(command, *arguments)
 
 
-def with_twin(remote: Remote, work: Callable[[Remote], Coroutine[Any, Any, R]]) -> R:
-    """Do something with a blocking twin of a remote, and return the result."""
-    with contextlib.closing(remote.twin()) as twin:
-        return twin.run(work(twin))
+def with_blocking_client(remote: Remote, work: Callable[[Remote], Coroutine[Any, Any, R]]) -> R:
+    """Do something with a new blocking client of a remote, and return the result."""
+    with contextlib.closing(remote.twin()) as blocking:
+        return blocking.run(work(blocking))
 
 
 def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) -> threading.Thread:

@@ -428,7 +428,7 @@ class AsyncServer:
         try:
             # Afterwards, the cluster may have no server left to take it.
             client = self._service._client
-            for give_back in [*client._twins.background().before_stop] if client is not None else ():
+            for give_back in [*client._pool.background().before_stop] if client is not None else ():
                 await give_back()
         finally:
             try:

@@ -13,7 +13,7 @@ from txraft.errors import ConfigError, MachineError
 from txraft.frontend import Host, Plugin
 from txraft.interfaces import ISimulatedPlugin, IStateMachine
 from txraft.typed.calls.methods import is_command
-from txraft.typed.lint.determinism import doubts
+from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.model.machine import Machine
 from txraft.typed.model.revisions import among_parts
@@ -64,7 +64,7 @@ class TypedPlugin(Plugin):
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the class."""
         try:
-            found = doubts(self.machine, classes_in(types_of(self.machine)))
+            found = warnings_about(self.machine, classes_in(types_of(self.machine)))
             return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.

@@ -379,12 +379,12 @@ class ClientConnection(Connection):
         text = f". If your class has a later version, {advice}. Otherwise, use the servers' class"
         if not (self.host.takes_packs or self.host.all_have_this_release()):
             text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
-        if not hasattr(machine, "marks_in_force"):
+        if not hasattr(machine, "active_marks"):
             return Result(request_id, outcome + text.encode())
-        version, marks = machine.marks_in_force()
+        version, marks = machine.active_marks()
         if marks:
             text += ". A call with an enum that a migration has renumbered also needs txraft 0.5 in the client"
-        return Result(request_id, outcome + text.encode(), machine.methods_in_force(), version, marks or None)
+        return Result(request_id, outcome + text.encode(), machine.active_methods(), version, marks or None)
 
     def _refusal(self, request_id: int, failure: Failure) -> Refused:
         error = failure.value

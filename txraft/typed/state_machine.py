@@ -76,7 +76,7 @@ from txraft.typed.versions.additions import Added, Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switches, Switching, changes_of_version, require_log_fit
 from txraft.typed.versions.run_migration import copy_as
-from txraft.typed.versions.schemas import PART, InForce, Schema, Upgrade, follow, upgrades
+from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades
 from txraft.typed.versions.token_floor import Floor, has_counters
 from txraft.unfinished import Unfinished
 
@@ -99,7 +99,7 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
     index: int
     time_ms: int
     elapsed_ms: int
-    in_force: InForce | None
+    in_force: ActiveVersion | None
     switches: Switches = Switches()
     floor: Floor = Floor()
 
@@ -116,7 +116,7 @@ class TypedStateMachine(MachineExtras):
     The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
 
     :ivar machine: the user's machine. Until a migration has switched it, that is an object of an old class.
-    :ivar parts: that machine, and its parts that are in force, by path.
+    :ivar parts: that machine, and its active parts, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
     :ivar counts: of the active commands and queries, by their names with the path.
@@ -197,13 +197,13 @@ class TypedStateMachine(MachineExtras):
         """
         See `IStateMachine`. A command is a call, or a pack of calls (`txraft.typed.calls.packs`).
 
-        :raises WrongVersion: an entry puts a version in force that this server's class can't replace.
+        :raises WrongVersion: an entry activates a version that this server's class can't replace.
         """
         outcomes = []
         carry_out = self._run
         attributes = vars(self.machine)
         elapsed_ms = self.machine._position[2]
-        is_usual = self.in_force is not None and self.switching.state.pending is None
+        is_usual = self.active is not None and self.switching.state.pending is None
         for index, call in enumerate(commands, first_index):
             attributes["_position"] = index, time_ms, elapsed_ms
             # A slice takes half as long as `startswith`.
@@ -212,7 +212,7 @@ class TypedStateMachine(MachineExtras):
             else:
                 outcomes.append(self._apply_unusual(call))
                 attributes, carry_out = vars(self.machine), self._run
-                is_usual = self.in_force is not None and self.switching.state.pending is None
+                is_usual = self.active is not None and self.switching.state.pending is None
         return outcomes
 
     def _apply_unusual(self, entry: bytes) -> bytes:
@@ -223,7 +223,7 @@ class TypedStateMachine(MachineExtras):
         is_pack = entry.startswith(PACK)
         if entry.startswith(UPGRADE) and not is_pack:
             return self._apply_own(entry)
-        if self.in_force is None:
+        if self.active is None:
             raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
         return self._apply_pack(entry) if is_pack else self._run(entry, True)
 
@@ -534,7 +534,7 @@ class TypedStateMachine(MachineExtras):
         """Apply an entry that no client has sent."""
         if entry.startswith(FLOOR):
             self.floor = self.floor.after(entry, self.position[1])
-            self.floor.raise_counters(self.parts.values() if self.in_force else ())
+            self.floor.raise_counters(self.parts.values() if self.active else ())
             return b""
         if entry.startswith(REPAIR):
             return self._repair(entry[len(REPAIR) :])
@@ -566,35 +566,35 @@ class TypedStateMachine(MachineExtras):
     @property
     def version_in_force(self) -> int:
         """See `IVersionedMachine`."""
-        return self.in_force.schema.version if self.in_force else 0
+        return self.active.schema.version if self.active else 0
 
     @property
     def parts_in_force(self) -> dict[str, int]:
         versions = {path: schema.version for path, schema in self._schemas.items() if path}
         return versions | among_parts(schema.revision for schema in self._schemas.values())
 
-    def methods_in_force(self) -> bytes:
-        """Return the methods of the version in force, for `txraft.typed.calls.narrowing`."""
+    def active_methods(self) -> bytes:
+        """Return the methods of the active version, for `txraft.typed.calls.narrowing`."""
         schemas = self._schemas.items()
         return METHODS.encode(
             {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
         )
 
-    def marks_in_force(self) -> tuple[int, dict[str, int]]:
+    def active_marks(self) -> tuple[int, dict[str, int]]:
         """Return the active version and the marks of its methods, for `txraft.typed.model.numbering`."""
-        return self.version_in_force, self.in_force.marks if self.in_force else {}
+        return self.version_in_force, self.active.marks if self.active else {}
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
-        in_force = self.in_force
+        active = self.active
         is_version_due = with_version and self.upgrade is not None
-        if not is_version_due and (in_force is None or level <= in_force.level):
+        if not is_version_due and (active is None or level <= active.level):
             return None
         if (level, is_version_due) not in self._upgrades:
             self._upgrades[level, is_version_due] = self._make_upgrade(level, is_version_due)
         return self._upgrades[level, is_version_due]
 
     def _upgrade(self, entry: Upgrade) -> bytes:
-        """Put the versions of the machine and its parts in force."""
+        """Activate the versions of the machine and its parts."""
         entries, before = {"": entry, **entry.parts}, self.versions()
         revision = self.parts_in_force.get(REVISION)
         tables = None if self.transactions is None else self._constant(self.transactions, SQL)
@@ -610,16 +610,16 @@ class TypedStateMachine(MachineExtras):
             for path, each in entries.items():
                 vars(self._objects[path]).update(self._initial_values(self._layout.parts[path], each))
             parts = {path: each.schema for path, each in entry.parts.items()}
-            self._follow(follow(self.in_force, entry.schema, entry.level, parts))
+            self._follow(follow(self.active, entry.schema, entry.level, parts))
             if self.transactions is not None:
                 self._follow_tables(self.transactions, tables)
             self.floor.raise_counters(self.parts.values())
             for path, version in self.versions().items():
                 if version != before.get(path):
                     name = full_name(self._name, path).rstrip(".")
-                    self._log.info("version {version} of {name} is in force", version=version, name=name)
+                    self._log.info("version {version} of {name} is active", version=version, name=name)
             if before and revision != (now := self.parts_in_force.get(REVISION)):
-                self._log.info("revision {revision} of txraft's parts is in force", revision=now)
+                self._log.info("revision {revision} of txraft's parts is active", revision=now)
         return b""
 
     def _follow_tables(self, transactions: Transactions, before: str | None) -> None:
@@ -630,17 +630,17 @@ class TypedStateMachine(MachineExtras):
         else:
             transactions.store.extend(before, now)
 
-    def follow_from(self, in_force: InForce, position: tuple[int, int, int]) -> None:
+    def follow_from(self, active: ActiveVersion, position: tuple[int, int, int]) -> None:
         """Let a new replica begin with these versions, after the entry at this position."""
-        self._follow(in_force)
+        self._follow(active)
         self.machine._position = position
 
     def become(self, other: TypedStateMachine) -> None:
         """Take over the class, the state and the versions of the replica that a migration has made."""
-        assert other.in_force is not None
+        assert other.active is not None
         position = self.position
         self._use(other.running_class, other.machine)
-        self.follow_from(other.in_force, position)
+        self.follow_from(other.active, position)
         self.floor.raise_counters(self.parts.values())
 
     @property
@@ -653,23 +653,23 @@ class TypedStateMachine(MachineExtras):
         return self.position[0], vars(self.machine).get(IN_PACK)
 
     def state(self) -> dict[str, object]:
-        """Return the attributes of the versions in force, by their names with the path."""
+        """Return the attributes of the active versions, by their names with the path."""
         return self._state(self._schemas)
 
     def versions(self) -> dict[str, int]:
-        """Return the versions in force, by path."""
+        """Return the active versions, by path."""
         return {path: schema.version for path, schema in self._schemas.items()}
 
     def _initial_values(self, part: Part, entry: Upgrade) -> dict[str, Any]:
         codec = _attributes_codec(self.running_class, part.path, *self._added(part, entry.schema))
         return msgspec.structs.asdict(codec.decode_exactly(entry.state))
 
-    def _follow(self, in_force: InForce | None) -> None:
+    def _follow(self, active: ActiveVersion | None) -> None:
         """Do what these versions do from now on. None: there are none yet, so queries are those of the class."""
-        self.in_force = in_force
-        self._schemas = in_force.schemas if in_force else {}
-        now = in_force or follow(None, self._own[""], parts={path: each for path, each in self._own.items() if path})
-        self._is_current = now.level >= Level.V0_3 or (in_force is None and self._layout.is_new)
+        self.active = active
+        self._schemas = active.schemas if active else {}
+        now = active or follow(None, self._own[""], parts={path: each for path, each in self._own.items() if path})
+        self._is_current = now.level >= Level.V0_3 or (active is None and self._layout.is_new)
         self.parts = {path: self._objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
             self.parts[path].version = schema.version
@@ -687,7 +687,7 @@ class TypedStateMachine(MachineExtras):
 
     def _additions(self) -> Iterator[Added]:
         """Yield the attributes that wait for a version. txraft's parts don't write to those of a later revision."""
-        if self.in_force is None or self.upgrade is None:
+        if self.active is None or self.upgrade is None:
             return
         entry, versions = upgrades.decode(self.upgrade[1:]), self.versions()
         for path, each in {"": entry, **entry.parts}.items():
@@ -711,7 +711,7 @@ class TypedStateMachine(MachineExtras):
     def _constant(self, transactions: Transactions, key: str) -> Any:
         return msgspec.msgpack.decode(self._schemas[transactions.path].constants[key])
 
-    def _follow_calls(self, now: InForce) -> None:
+    def _follow_calls(self, now: ActiveVersion) -> None:
         self._tags = frozenset(tag for tag in now.calls if LEADER not in tag)
         self._methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
         earlier, self.counts = self.counts, {}
@@ -732,7 +732,7 @@ class TypedStateMachine(MachineExtras):
         }
 
     def _make_upgrade(self, level: int, with_version: bool) -> bytes:
-        schemas = self._own if with_version or self.in_force is None else self._schemas
+        schemas = self._own if with_version or self.active is None else self._schemas
         if self._layout.is_new and schemas is self._own:
             # No server of an earlier release can follow this entry anyway.
             level = max(level, Level.V0_3)
@@ -749,7 +749,7 @@ class TypedStateMachine(MachineExtras):
         return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries))
 
     def _added(self, part: Part, schema: Schema) -> list[str]:
-        """Return the attributes of this schema that the version in force doesn't have."""
+        """Return the attributes of this schema that the active version doesn't have."""
         known = self._schemas[part.path].attributes if part.path in self._schemas else ()
         return [name for name, kind in schema.attributes.items() if name not in known and kind != PART]
 
@@ -786,7 +786,7 @@ class TypedStateMachine(MachineExtras):
 
     def chunks(self) -> Iterator[bytes]:
         """
-        See `IStreamedSnapshot`. The first chunk says which version is in force, and the others have its attributes.
+        See `IStreamedSnapshot`. The first chunk says which version is active, and the others have its attributes.
 
         :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
@@ -794,7 +794,7 @@ class TypedStateMachine(MachineExtras):
         later = [self.switching.state, self.floor]
         while later and later[-1] in (Switches(), Floor()):
             later.pop()
-        head = _heads.encode((*self.position, self.in_force, *later))
+        head = _heads.encode((*self.position, self.active, *later))
         rows = self.transactions.store.chunks() if self.transactions is not None else ()
         return chain([head], rows, self._image.write(state) if self._is_current else self._chunks_of_0_2(state))
 
@@ -828,7 +828,7 @@ class TypedStateMachine(MachineExtras):
         """
         See `IStateMachine`.
 
-        :raises WrongVersion: this server's class can't replace the version in force.
+        :raises WrongVersion: this server's class can't replace the active version.
         """
         restoring = self.restoring()
         for chunk in chunks:
@@ -862,14 +862,14 @@ class _Restoring:
             self._chunks_of_0_2.append(chunk)
 
     def _begin(self, head: _Head) -> None:
-        lineage, in_force = self._replica._lineage, head.in_force
-        if in_force is not None:
-            self._kind = lineage.running(in_force.schemas)
-            if in_force.level >= Level.V0_3:
+        lineage, active = self._replica._lineage, head.in_force
+        if active is not None:
+            self._kind = lineage.running(active.schemas)
+            if active.level >= Level.V0_3:
                 own = lineage.schemas(self._kind)
-                is_upgrade = any(own[path].is_ahead_of(each) for path, each in in_force.schemas.items())
+                is_upgrade = any(own[path].is_ahead_of(each) for path, each in active.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)
-            if (files := self._replica.txraft_files) is not None and _has_database(in_force):
+            if (files := self._replica.txraft_files) is not None and _has_database(active):
                 self._rows = new_store(self._kind).receiver(files.directory)
         self._head = head
 
@@ -883,7 +883,7 @@ class _Restoring:
             codec = StateCodec(_struct(layout_of(kind).parts[""], [*head.in_force.schema.attributes]))
             state = msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2)))
         else:
-            # No version was in force yet, so the state was the initial one.
+            # No version was active yet, so the state was the initial one.
             state = state_of(make(kind), kind)
         rows = None if self._rows is None else self._rows.finish()
         if kind != replica.running_class:
@@ -912,8 +912,8 @@ def has_database(first_chunk: bytes) -> bool:
     return is_typed_snapshot(first_chunk) and _has_database(_heads.decode(first_chunk).in_force)
 
 
-def _has_database(in_force: InForce) -> bool:
-    return any(SQL in schema.constants for schema in in_force.parts.values())
+def _has_database(active: ActiveVersion) -> bool:
+    return any(SQL in schema.constants for schema in active.parts.values())
 
 
 def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:

@@ -140,13 +140,13 @@ class Worker(Generic[T]):
 
     def __iter__(self) -> Iterator[Job[T]]:
         leases.require_may_block(self._client, "for")
-        twin = self._client.twin()
-        loop = _Loop(self, twin)
+        blocking = self._client.twin()
+        loop = _Loop(self, blocking)
         try:
-            while job := twin.run(loop.next()):
+            while job := blocking.run(loop.next()):
                 yield job
         finally:
-            twin.close()
+            blocking.close()
             loop.close()
             loop.leave_blocking()
 
@@ -255,7 +255,7 @@ class _Loop(Generic[T]):
             self._interrupt = None
 
     def _watch_client(self, interrupt: Callable[[], object]) -> None:
-        """End a wait when the program closes its client. The loop's own twin would go on."""
+        """End a wait when the program closes its client. The loop's own blocking client would go on."""
         if self._interrupt is not interrupt:
             return
         if self._worker._client.is_closed:
@@ -558,7 +558,7 @@ class _Loop(Generic[T]):
         """Tell the servers, and wait for that."""
         try:
             if self._goodbyes:
-                leases.with_twin(self._worker._client, self._leave)
+                leases.with_blocking_client(self._worker._client, self._leave)
         finally:
             _unfinished.pop(self, None)
 

@@ -79,14 +79,14 @@ class Hold:
 
     def __enter__(self) -> Self:
         leases.require_may_block(self._remote, "with")
-        leases.with_twin(self._remote, self._take)
+        leases.with_blocking_client(self._remote, self._take)
         self._keep()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         was_held = self._end()
         if not self._lease.is_inherited:
-            leases.with_twin(self._remote, self._release)
+            leases.with_blocking_client(self._remote, self._release)
         if kind is None and not was_held:
             raise self._loss()
 

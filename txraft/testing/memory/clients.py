@@ -134,11 +134,11 @@ class Client:
         self._replica = shared.replica
         self._why_closed = why_closed
 
-    def twin(self) -> Client:
+    def clone(self) -> Client:
         return Client(self.shared)
 
-    def caller(self) -> Twin:
-        return Twin(self)
+    def caller(self) -> BlockingCaller:
+        return BlockingCaller(self)
 
     def close(self) -> None:
         self.is_closed = True
@@ -209,7 +209,7 @@ class Client:
                         await has_changed.wait()
 
 
-class Twin:
+class BlockingCaller:
     """The blocking `txraft.client.remote.Caller`."""
 
     is_blocking = True
@@ -234,8 +234,8 @@ class Twin:
     async def sleep(self, seconds: float) -> None:
         self._client.block(self._client.sleeping(seconds))
 
-    def twin(self) -> Twin:
-        return Twin(self._client.twin())
+    def twin(self) -> BlockingCaller:
+        return BlockingCaller(self._client.clone())
 
 
 @attrs.frozen
@@ -278,7 +278,7 @@ class Server(AsyncClient[Any]):
         client = self._running()
         caller = _LoopCaller(
             outcome=lambda *call: client.wait(client.calling(*call)),
-            sleep=lambda seconds: client.wait(client.twin().sleeping(seconds)),
+            sleep=lambda seconds: client.wait(client.clone().sleeping(seconds)),
             seconds=client.shared.replica.seconds,
             twin=client.caller().twin,
             has_ended=lambda: client.is_closed,

@@ -8,7 +8,7 @@ is wrapped in another one, with a tag such as `deposit/long`. Release 0.2 refuse
 The name of a part's method begins with the part's path, as in `mails.put/1/5b6a7c8d`.
 
 An outcome begins with `=`, and the result follows. If the method raised an exception, the outcome begins with `!`, and
-the exception's type, arguments and attributes follow. If the version in force doesn't have the call, the outcome begins
+the exception's type, arguments and attributes follow. If the active version doesn't have the call, the outcome begins
 with `?`, and a text follows. See `txraft.typed.values.encoding` for the format of the values.
 """
 
@@ -168,7 +168,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
 
     :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules. Or it
         is a `CancelledError`, or no `Exception`.
-    :raises UpgradePending: the version in force doesn't have the call.
+    :raises UpgradePending: the active version doesn't have the call.
     :raises TypeError: the result hasn't the annotated type.
     """
     kind, content = outcome[:1], outcome[1:]
@@ -433,7 +433,7 @@ def probe_of(method: Method) -> Method:
     """
     Return a query that has the tag of a method's shortest call, and no arguments.
 
-    So it never runs. It raises `UpgradePending` if the version in force doesn't have that call, and else another error.
+    So it never runs. It raises `UpgradePending` if the active version doesn't have that call, and else another error.
     """
 
     def probe(self: object) -> None: ...

@@ -1,5 +1,5 @@
 """
-Calls of a client whose class is newer than the version in force.
+Calls of a client whose class is newer than the active version.
 
 The tag of a call depends on the types of its parameters. So the servers refuse each call of a method whose types have
 grown, and send the parameters that they have. If the values fit those, the client sends the call again as the older
@@ -19,7 +19,7 @@ from txraft.typed.values.encoding import LONG, Codec, sorted_items
 from txraft.typed.values.types import Description, reads
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
-"""For each method of the version in force: whether it is a command, and its parameters."""
+"""For each method of the active version: whether it is a command, and its parameters."""
 
 _SEQUENCES = {"list": list, "set": set, "frozenset": frozenset, "vartuple": tuple, "tuple": tuple}
 _any = Codec(Any)
@@ -31,7 +31,7 @@ class _Unknown(Exception):
 
 def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
     """
-    Return a call as the version in force has it. Return empty bytes if that can't mean the same.
+    Return a call as the active version has it. Return empty bytes if that can't mean the same.
 
     :param methods: see `METHODS`.
     """

@@ -164,7 +164,7 @@ class Result(_Message, tag=2, omit_defaults=True):
     """
     What the state machine returned for a command or a query.
 
-    If the version in force doesn't have the call, `methods` describes those that it has. See
+    If the active version doesn't have the call, `methods` describes those that it has. See
     `txraft.typed.calls.narrowing`. From release 0.5 on, `version` is then the active one. For that and for `marks`, see
     `txraft.typed.model.numbering`.
     """

@@ -23,7 +23,7 @@ from txraft.typed.json.json_values import dumps, printable, readable
 from txraft.typed.model.parts import LEADER, Part, layout_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.generics import class_of
-from txraft.typed.versions.schemas import InForce
+from txraft.typed.versions.schemas import ActiveVersion
 
 
 class UnknownMethod(Exception):
@@ -125,26 +125,26 @@ class MachineInfo:
         raise UnknownMethod(f"{self.name} has no command or query {quoted(name)}{suggestion(name, names)}")
 
 
-_known: WeakKeyDictionary[TypedStateMachine, tuple[InForce | None, Any, MachineInfo]] = WeakKeyDictionary()
+_known: WeakKeyDictionary[TypedStateMachine, tuple[ActiveVersion | None, Any, MachineInfo]] = WeakKeyDictionary()
 
 
 def describe_machine(replica: TypedStateMachine) -> MachineInfo:
     """Return what clients may call now. Ask for each request: it is the same object until another version is active."""
     known = _known.get(replica)
-    if known is None or known[0] is not replica.in_force or known[1] != replica.running_class:
-        known = _known[replica] = replica.in_force, replica.running_class, _describe(replica)
+    if known is None or known[0] is not replica.active or known[1] != replica.running_class:
+        known = _known[replica] = replica.active, replica.running_class, _describe(replica)
     return known[2]
 
 
 def _describe(replica: TypedStateMachine) -> MachineInfo:
-    kind, in_force = replica.running_class, replica.in_force
+    kind, version = replica.running_class, replica.active
     parts = {path: part for path, part in layout_of(kind).parts.items() if path in replica.parts}
     methods = {}
     for path, part in parts.items():
-        active = in_force.schemas[path].methods if in_force else None
+        active = version.schemas[path].methods if version else None
         for name in _in_source_order(part):
             if not name.startswith(LEADER) and (active is None or name in active):
-                mark = in_force.marks.get(part.full(name), 0) if in_force else 0
+                mark = version.marks.get(part.full(name), 0) if version else 0
                 methods[part.full(name)] = _method(part, name, active[name].parameters if active else None, mark)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
     return MachineInfo(class_of(kind).__name__, own_doc(class_of(kind)), replica.version_in_force, methods, classes)

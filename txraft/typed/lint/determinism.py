@@ -69,7 +69,7 @@ def require_deterministic(machine: type[Machine]) -> None:
             raise mistake
 
 
-def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
+def warnings_about(machine: type[Machine], classes: Sequence[type]) -> list[str]:
     """
     Return a warning for each line that `require_deterministic` refuses, and for further likely mistakes.
 
@@ -77,20 +77,20 @@ def doubts(machine: type[Machine], classes: Sequence[type]) -> list[str]:
 
     :param classes: those in the machine's annotations.
     """
-    return [*dict.fromkeys(str(doubt) for each in _machines_in(machine) for doubt in _doubts(each, classes))]
+    return [*dict.fromkeys(str(warning) for each in _machines_in(machine) for warning in _warnings(each, classes))]
 
 
 def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
     return [*dict.fromkeys(part.machine for part in layout_of(machine).parts.values())]
 
 
-def _doubts(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
+def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
     finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
     changing = _changing(machine)
     helpers = [*_helpers([*changing, *filter(inspect.isfunction, finishers)])]
     found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
-    found += [doubt for function in helpers for doubt in _unordered_or_global(function, machine)]
-    found += [doubt for kind in classes if dataclasses.is_dataclass(kind) for doubt in _odd_fields(kind, helpers)]
+    found += [warning for function in helpers for warning in _unordered_or_global(function, machine)]
+    found += [warning for kind in classes if dataclasses.is_dataclass(kind) for warning in _odd_fields(kind, helpers)]
     found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
     return [*found, *map(ConfigError, lost_timers(machine))]
 

@@ -490,7 +490,7 @@ def _require_types(machine: type[Machine]) -> None:
                 f"`{name}: dict[str, int]`, or `{name}: ClassVar = ...` if it is a constant"
             )
     for name, value in untyped_parts(machine):
-        # Other machines may be there in classes that were served before there were parts. `doubts` warns of them.
+        # Other machines may be there in classes that were served before there were parts. The lint warns of them.
         if is_txrafts(type(value)):
             raise TypeError(why_untyped(machine, name, value))
 

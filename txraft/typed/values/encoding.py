@@ -207,7 +207,7 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
             _first_values(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
             for part in parts_of(kind)
         )
-        return _twin(kind, keep_ints) if is_changed else kind
+        return _exact_subclass(kind, keep_ints) if is_changed else kind
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
     if origin in (Annotated, Literal) or not arguments:
         return kind
@@ -221,10 +221,10 @@ def _first_values(kind: Any) -> list[str]:
     return [each.name for each in fields if not each.init and each.default is each.default_factory]
 
 
-def _twin(kind: Any, keep_ints: bool) -> Any:
+def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
     """Return a subclass with `exact` fields, for decoding. Its objects then become objects of `kind`."""
     key = kind, keep_ints
-    if key not in _twins:
+    if key not in _exact_subclasses:
         finish = getattr(kind, "__post_init__", lambda record: None)
         names = _first_values(kind)
 
@@ -239,18 +239,18 @@ def _twin(kind: Any, keep_ints: bool) -> Any:
         body: dict[str, Any] = {"__module__": kind.__module__, "__post_init__": become}
         if dataclasses.is_dataclass(kind):
             body["__slots__"] = ()
-        _twins[key] = type(kind)(kind.__name__, (kind,), body)
+        _exact_subclasses[key] = type(kind)(kind.__name__, (kind,), body)
         # Only now, as a class may contain itself.
         fields = typing.get_type_hints(kind, include_extras=True)
-        _twins[key].__annotations__ = {
+        _exact_subclasses[key].__annotations__ = {
             name: exact(each, keep_ints)
             for name, each in fields.items()
             if typing.get_origin(each) is not typing.ClassVar
         }
-    return _twins[key]
+    return _exact_subclasses[key]
 
 
-_twins: dict[tuple[Any, bool], Any] = {}
+_exact_subclasses: dict[tuple[Any, bool], Any] = {}
 
 
 def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:

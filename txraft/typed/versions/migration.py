@@ -2,7 +2,7 @@
 `@migration`, and the earlier classes that a machine keeps with it.
 
 A migration names the class that it replaces, which may have a migration of its own. So a server has several classes.
-The version in force decides which of them runs the log. `txraft.typed.versions.migration_entries` has the switch from
+The active version decides which of them runs the log. `txraft.typed.versions.migration_entries` has the switch from
 one to the next.
 """
 
@@ -141,16 +141,16 @@ class Lineage:
         prefix = own.removesuffix(newest) if own.endswith(f".{newest}") else ""
         return {name: name.removeprefix(prefix) for name in (code.modules if code else ())} | {own: newest}
 
-    def running(self, in_force: Mapping[str, Schema]) -> Any:
+    def running(self, active: Mapping[str, Schema]) -> Any:
         """
-        Return the class that runs the log while these schemas are in force: the oldest one that isn't too old.
+        Return the class that runs the log while these schemas are active: the oldest one that isn't too old.
 
         :raises WrongVersion: that class can't carry on such data.
         """
-        version = in_force[""].version
+        version = active[""].version
         machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
         try:
-            require_all_compatible(self.newest.__name__, self._schemas[machine], in_force, _obstacles_of(machine))
+            require_all_compatible(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))
         except WrongVersion as error:
             following = self.following(machine)
             if following is not None:

@@ -35,7 +35,7 @@ from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
-from txraft.typed.versions.schemas import InForce, Method, Schema, follow, upgrades
+from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
@@ -51,7 +51,7 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
     """
     An entry that begins a migration.
 
-    :ivar after: the versions that it replaces, by path. If others are in force, the entry has no effect.
+    :ivar after: the versions that it replaces, by path. If others are active, the entry has no effect.
     :ivar schemas: those of the new class and of its parts, by path.
     :ivar offer: see `Switching`.
     :ivar renumbered: the methods that get a mark, see `txraft.typed.model.numbering`.
@@ -128,7 +128,7 @@ class Switching:
     def _due(self) -> Migration | None:
         replica = self._replica
         # The old class itself may be ahead of the cluster. Its upgrade comes first.
-        if replica.upgrade is not None or replica.in_force is None or not self._offers:
+        if replica.upgrade is not None or replica.active is None or not self._offers:
             return None
         return self._lineage.following(replica.running_class)
 
@@ -146,12 +146,12 @@ class Switching:
 
     @property
     def is_old(self) -> bool:
-        return self._replica.in_force is None or self._replica.running_class != self._lineage.newest
+        return self._replica.active is None or self._replica.running_class != self._lineage.newest
 
     @property
     def may_begin(self) -> bool:
-        in_force = self._replica.in_force
-        return in_force is not None and in_force.level >= Level.V0_3
+        active = self._replica.active
+        return active is not None and active.level >= Level.V0_3
 
     @property
     def pending_index(self) -> int:
@@ -227,10 +227,10 @@ class Switching:
                 raise _not_repeated(migration, index, "now it gives another state")
         replica.become(attempt.successor)
         name = self._lineage.newest.__name__
-        self._log.info("version {version} of {name} is in force", version=replica.version_in_force, name=name)
+        self._log.info("version {version} of {name} is active", version=replica.version_in_force, name=name)
 
     def run_all(self) -> None:
-        """Put the newest class in force at once, outside of a cluster. :raises Exception: see `migrate`."""
+        """Activate the newest class at once, outside of a cluster. :raises Exception: see `migrate`."""
         replica = self._replica
         while True:
             self.void()
@@ -252,9 +252,9 @@ class Attempt:
     """
 
     def __init__(self, replica: TypedStateMachine, migration: Migration, pending: Pending) -> None:
-        assert replica.in_force is not None
+        assert replica.active is not None
         self._replica, self._migration, self._position = replica, migration, pending.position
-        self._in_force = after_switch(replica.in_force, pending.begin)
+        self._active = after_switch(replica.active, pending.begin)
         self._pid = os.getpid()
         self._machines = [(replica.machine, migration.old)]
         self.digest = self.problem = ""
@@ -267,7 +267,7 @@ class Attempt:
 
     def _new_replica(self) -> TypedStateMachine:
         made = type(self._replica)(self._migration.new)
-        made.follow_from(self._in_force, self._position)
+        made.follow_from(self._active, self._position)
         return made
 
     def _migrate(self, alive: Alive) -> tuple[bytes, list[bytes], str]:
@@ -440,8 +440,8 @@ def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
 # -- calls
 
 
-def after_switch(before: InForce, begin: Begin) -> InForce:
-    """Return what is in force when a migration has replaced `before`. Old calls stay if the new class accepts them."""
+def after_switch(before: ActiveVersion, begin: Begin) -> ActiveVersion:
+    """Return what is active when a migration has replaced `before`. Old calls stay if the new class accepts them."""
     schemas, closed = begin.schemas, {*begin.renumbered, *begin.incomplete}
     methods = [
         {full_name(path, name): method for path, each in side.items() for name, method in each.methods.items()}
@@ -471,10 +471,10 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
 
 
 def require_log_fit(
-    lineage: Lineage, in_force: InForce | None, switches: Switches, log: Iterable[tuple[int, bytes]]
+    lineage: Lineage, active: ActiveVersion | None, switches: Switches, log: Iterable[tuple[int, bytes]]
 ) -> dict[str, Schema]:
     """Return the schemas that are active after the log, by path. See `txraft.typed.state_machine.require_fit`."""
-    schemas = in_force.schemas if in_force else {}
+    schemas = active.schemas if active else {}
     running = lineage.running(schemas) if schemas else lineage.newest
     for after, begin in changes_of_version(schemas, switches, log):
         running = _migration_for(lineage, running, schemas[""].version, begin).new if begin else lineage.running(after)

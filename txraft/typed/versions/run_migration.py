@@ -156,11 +156,11 @@ class _Names:
         if self._is_new(kind) or not any(each.name_of(kind) for each in translation.old_classes):
             return name
         translation.has_translated = True
-        twin = self._new.find(family, kind.__name__)
-        if twin is not None and self._is_new(twin):
-            if _class_fits(twin, kind) and (family != RECORD or _types_fit(twin, kind)):
-                return self._new.name_of(twin)
-            why = f"it doesn't fit {title_of(twin)}"
+        namesake = self._new.find(family, kind.__name__)
+        if namesake is not None and self._is_new(namesake):
+            if _class_fits(namesake, kind) and (family != RECORD or _types_fit(namesake, kind)):
+                return self._new.name_of(namesake)
+            why = f"it doesn't fit {title_of(namesake)}"
         elif family == ENUM and translation.is_carried:
             # The new annotation has the same values under another name. The reader converts them.
             return kind.__name__

@@ -1,13 +1,13 @@
 """
 What a version of a machine looks like, and whether it can replace another one.
 
-The version in force is part of the replicated state. All servers change it at the same entry of the log, when each of
+The active version is part of the replicated state. All servers change it at the same entry of the log, when each of
 them has the new class. Until then, a server with the new class does what the old one does: it refuses calls that the
-version in force doesn't have, and its new attributes don't count.
+active version doesn't have, and its new attributes don't count.
 
 Each part of a machine has a version and a schema of its own. In its owner's schema, it is an attribute of the type
-`PART`. So a server whose class lacks the part stops, also if its release knows nothing of parts. One entry puts the
-versions of all parts in force.
+`PART`. So a server whose class lacks the part stops, also if its release knows nothing of parts. One entry activates
+the versions of all parts.
 """
 
 from __future__ import annotations
@@ -79,14 +79,14 @@ class Schema(msgspec.Struct, frozen=True):
 
 class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    An entry that puts a version in force.
+    An entry that activates a version.
 
-    :ivar after: the version that it replaces, or 0. If another one is in force, the entry has no effect.
+    :ivar after: the version that it replaces, or 0. If another one is active, the entry has no effect.
     :ivar state: initial values of the attributes that the version before lacks. So they are equal on all servers, even
         if a later class has other ones.
-    :ivar level: the `Level` that all members have. An entry that only raises it repeats the version in force.
+    :ivar level: the `Level` that all members have. An entry that only raises it repeats the active version.
     :ivar parts: the same for each part, by path, also for parts of parts. Their own `level` and `parts` are left out.
-        The entry has no effect if the `after` of any of them isn't in force.
+        The entry has no effect if the `after` of any of them isn't active.
     """
 
     after: int
@@ -95,18 +95,18 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     level: int = Level.V0_2.value
     parts: dict[str, Upgrade] = {}
 
-    def applies_to(self, in_force: Mapping[str, Schema]) -> bool:
+    def applies_to(self, active: Mapping[str, Schema]) -> bool:
         """Return whether this entry has an effect. If it hasn't, another leader's entry has come first."""
         replacing = {path: each for path, each in {"": self, **self.parts}.items() if each.after}
-        return replacing.keys() == in_force.keys() and all(
-            each.after == in_force[path].version and each.schema.revision >= in_force[path].revision
+        return replacing.keys() == active.keys() and all(
+            each.after == active[path].version and each.schema.revision >= active[path].revision
             for path, each in replacing.items()
         )
 
 
-class InForce(msgspec.Struct, frozen=True, omit_defaults=True):
+class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    The version in force.
+    The active version.
 
     :ivar calls: the tags of the calls that it carries out, see `txraft.typed.calls.methods`. Those of earlier versions
         are included, because old clients still use them.
@@ -187,9 +187,9 @@ def _outlines(part: Part) -> dict[str, bytes]:
 
 
 def follow(
-    before: InForce | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
-) -> InForce:
-    """Return what is in force when `schema` and the schemas of these parts have replaced `before`."""
+    before: ActiveVersion | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
+) -> ActiveVersion:
+    """Return what is active when `schema` and the schemas of these parts have replaced `before`."""
     marks = before.marks if before else {}
     calls = {
         marked(tag.encode(), marks.get(full_name(path, name), 0)).decode()
@@ -198,33 +198,33 @@ def follow(
         for tag in tags_of(full_name(path, name), method.parameters).values()
     }
     level = int(max(level, before.level if before else 0))
-    return InForce(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}), marks)
+    return ActiveVersion(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}), marks)
 
 
 def require_all_compatible(
-    name: str, own: Mapping[str, Schema], in_force: Mapping[str, Schema], obstacles: Obstacles | None = None
+    name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None = None
 ) -> None:
     """Like `require_compatible`, for the schemas of a machine and its parts, by path."""
     # An owner comes first, and misses a part that `own` lacks.
-    for path in sorted(in_force):
+    for path in sorted(active):
         steps = path.split(".") if path else []
         owners = [".".join(steps[:count]) for count in range(len(steps))]
         # An owner chooses the type arguments and the class of its part.
-        may_differ = any(own[each].version > in_force[each].version for each in owners)
+        may_differ = any(own[each].version > active[each].version for each in owners)
         title = ".".join([name, *steps])
-        require_compatible(title, own[path], in_force[path], may_differ, obstacles, in_force[""].version)
+        require_compatible(title, own[path], active[path], may_differ, obstacles, active[""].version)
 
 
 def require_compatible(
     name: str,
     own: Schema,
-    in_force: Schema,
+    active: Schema,
     may_differ: bool = False,
     obstacles: Obstacles | None = None,
     machine_version: int = 0,
 ) -> None:
     """
-    Check that a server with the class `own` can carry on data of the version `in_force`.
+    Check that a server with the class `own` can carry on data of the version `active`.
 
     :param name: the name of the class, for messages. That of a part is followed by the path.
     :param may_differ: the class needs no higher version for a change.
@@ -232,18 +232,18 @@ def require_compatible(
     :param machine_version: for a part, the active version of its machine.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
-    old, new = in_force.version, own.version
+    old, new = active.version, own.version
     if new < old:
         raise WrongVersion(
             f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here; "
             f"to undo that release, deploy the old behaviour with the declarations of version {old}: see "
             "docs/deploy.md#roll-back"
         )
-    if own.revision < in_force.revision:
+    if own.revision < active.revision:
         raise WrongVersion(f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here")
-    may_differ |= own.revision > in_force.revision
-    of_store = [*_changes_of_store(in_force.constants, own.constants, obstacles)]
-    changes = [*_changes(in_force, own), *of_store]
+    may_differ |= own.revision > active.revision
+    of_store = [*_changes_of_store(active.constants, own.constants, obstacles)]
+    changes = [*_changes(active, own), *of_store]
     # A higher version wouldn't help for other tables.
     may_differ |= not all(is_compatible for _, is_compatible in of_store)
     if new == old and changes and not may_differ:
