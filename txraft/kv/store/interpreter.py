@@ -11,6 +11,23 @@ it the operators that take long, and `lua/library.lua` has a price for each C fu
 
 **Isolation.** The script's globals are a table of their own. Python's functions are only upvalues of the library. There
 is no `debug`, `getfenv` or `coroutine` with which to reach them.
+
+**Known vulnerabilities.** The Lua 5.1 of lupa lacks the fixes that Redis has made to its own:
+
+| advisory or fix of Redis | concerns | here |
+|---|---|---|
+| CVE-2025-46817 | an overflow in `unpack` | The range is checked first. |
+| CVE-2014-5461 | a stack overflow with many parameters and `...` | Such a function gets nil for missing arguments. |
+| CVE-2025-49844, CVE-2024-46981 | the collector | It never runs in the compiler. No `collectgarbage` or `newproxy`. |
+| CVE-2025-46819 | a read out of bounds | It needs a script of 1 GB, which exceeds the budget. |
+| CVE-2025-46818 | changing the libraries of other scripts | A script that might do so gets a new Lua state. |
+| CVE-2022-24735, CVE-2022-24736 | changing their environment | The same. There is no `getfenv` or `setfenv`. |
+| CVE-2022-24834 | the C code of `cjson` and `cmsgpack` | `cjson` is written in Lua. There is no `cmsgpack`. |
+| CVE-2020-14147, CVE-2024-31449 | the C code of `struct` and `bit` | They don't exist. |
+| CVE-2021-32626 | deeply nested results | A result has at most 100 levels. |
+| CVE-2025-67733 | line breaks in error replies | They become spaces. |
+| loading bytecode | | It is refused. |
+| a crash at `error({})` | | The client gets `ERR unknown error`. |
 """
 
 from __future__ import annotations
