@@ -10,7 +10,7 @@ import argparse
 import collections
 import pathlib
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from txraft.admin.cli.raftctl import make_parser
 from txraft.config.keys import KEYS
@@ -29,7 +29,8 @@ otherwise. [Production setup](operate.md) shows the first ones that you need.
 CONNECTION = """\
 ## Connection options
 
-These options tell a command which server to ask, and how. Each command below names those that it takes.
+The commands that talk to a running server take these options. They say which server to ask, and how. With `--json`, most
+of these commands print their answer as JSON, for programs.
 """
 
 CONF = """\
@@ -40,11 +41,18 @@ Each key also has an environment variable, such as `TXRAFT_DATA_DIR` for `data_d
 explains the syntax, and which keys a cluster on several hosts needs.
 
 A size is in bytes, unless it has a unit such as `KiB` or `MB`. A time is in milliseconds, unless it has a unit such as
-`s` or `min`. "This file" means your `raft.conf`.
+`s` or `min`. A relative path starts at the directory of `raft.conf`, unless the key says otherwise. If a key shows no
+default, it isn't set by default.
 """
+
+RELATIVE = " A relative path starts at the directory of this file."
+"""The end of many keys' help. The page says it once."""
 
 COMMON = 10
 """An option that so many commands share, with the same help, is explained only once."""
+
+Row = tuple[str, str]
+"""An argument's name and its meaning, as Markdown."""
 
 
 def pages() -> dict[str, str]:
@@ -57,30 +65,52 @@ def raftctl_page() -> Iterator[str]:
     top = make_parser()
     commands = dict(commands_of(top, "raftctl"))
     counts = collections.Counter(row(each) for parser in commands.values() for each in arguments_of(parser))
-    common = [each for each, count in counts.items() if count >= COMMON and "--json" not in each[0]]
+    common = [each for each, count in counts.items() if count >= COMMON]
     yield NOTICE.format(source="the command's module") + "\n"
     yield RAFTCTL
     summaries = [(f"[`{name}`](#raftctl-{name})", prose(text)) for name, text in summaries_of(top)]
     yield table(("command", "what it does"), summaries)
     yield CONNECTION
-    yield table(("option", "meaning"), common)
+    connection = [each for each in common if each[0] != "`--json`"]
+    yield table(("option", "meaning"), connection)
+    explained: dict[Row, str] = {}
     for name, parser in commands.items():
-        yield from command_section(name, parser, common)
+        own = [row(each) for each in arguments_of(parser) if row(each) not in common]
+        shared = shared_options(parser, common, connection, explained)
+        yield from command_section(name, parser, [each for each in own if each not in explained], shared)
+        explained = {each: name for each in own if each[0].startswith("`--")} | explained
 
 
-def command_section(name: str, parser: argparse.ArgumentParser, common: Container[tuple[str, str]]) -> Iterator[str]:
-    """Yield the paragraphs about one command, such as `raftctl user add`. The `common` rows are only named."""
+def shared_options(
+    parser: argparse.ArgumentParser, common: list[Row], connection: list[Row], explained: Mapping[Row, str]
+) -> list[str]:
+    """
+    Return phrases that name a command's options which the page explains further up.
+
+    :param explained: for each option of an earlier command, the first command that has it.
+    """
+    rows = [row(each) for each in arguments_of(parser)]
+    phrases = []
+    for other in dict.fromkeys(explained[each] for each in rows if each in explained):
+        options = ", ".join(each[0] for each in rows if explained.get(each) == other)
+        phrases.append(f"{options} as for [`{other.removeprefix('raftctl ')}`](#{other.replace(' ', '-')})")
+    named = [each for each in rows if each in common]
+    if set(connection) <= set(named):
+        phrases.append("the [connection options](#connection-options)")
+        named = [each for each in named if each not in connection]
+    return [*phrases, *(name for name, _ in named)]
+
+
+def command_section(name: str, parser: argparse.ArgumentParser, rows: list[Row], shared: list[str]) -> Iterator[str]:
+    """Yield the paragraphs about one command, such as `raftctl user add`. The `shared` options are only named."""
     yield f"{'#' * len(name.split())} {name}\n"
     yield f"```text\n{usage(name, parser)}\n```\n"
     if parser.description:
         yield prose(parser.description) + "\n"
-    arguments = arguments_of(parser)
-    rows = [row(each) for each in arguments if row(each) not in common]
-    rows += [(f"`{action}`", prose(text)) for action, text in summaries_of(parser)]
-    if shared := [f"`{each.option_strings[0]}`" for each in arguments if row(each) in common]:
-        rows.append(("[connection options](#connection-options)", ", ".join(shared)))
-    if rows:
+    if rows := [*rows, *((f"`{action}`", prose(text)) for action, text in summaries_of(parser))]:
         yield table(("argument", "meaning"), rows)
+    if shared:
+        yield f"{'More options' if rows else 'Options'}: {'; '.join(shared)}.\n"
     if parser.epilog:
         yield epilog(parser.epilog) + "\n"
 
@@ -125,7 +155,7 @@ def spelling(argument: argparse.Action) -> str:
     return f"{', '.join(argument.option_strings)} {value}".strip()
 
 
-def row(argument: argparse.Action) -> tuple[str, str]:
+def row(argument: argparse.Action) -> Row:
     """Return an argument's row in a table: its name and its meaning."""
     name = spelling(argument) if argument.option_strings else argument.metavar or argument.dest.upper()
     text = prose((argument.help or "") % vars(argument))
@@ -161,8 +191,8 @@ def keys_page() -> Iterator[str]:
         if key.section:
             yield f"## {key.section}\n"
         words = key.kind.words[0].lower() + key.kind.words[1:]
-        default = f"Default: `{key.default}`." if key.default else "Not set by default."
-        yield f"### `{name}`\n\n{prose(key.help)}\n\nValue: {prose(words)}. {default}\n"
+        default = f" Default: `{key.default}`." if key.default else ""
+        yield f"### `{name}`\n\n{prose(key.help).removesuffix(RELATIVE)}\n\nValue: {prose(words)}.{default}\n"
 
 
 def table(headings: tuple[str, str], rows: Iterable[tuple[str, str]]) -> str:
@@ -173,7 +203,7 @@ def table(headings: tuple[str, str], rows: Iterable[tuple[str, str]]) -> str:
 
 def prose(text: str) -> str:
     """Return a text for terminals as Markdown. Options, keys and variables become code, and no sign becomes markup."""
-    code = r"(`[^`]*`|(?<![\w-])--[a-z][a-z-]*|\$\w+|(?<![\w./])[a-z]+(?:_[a-z]+)+(?:=\w*)?|'')"
+    code = r"(`[^`]*`|(?<![\w-])--[a-z][a-z-]*|\$\w+|(?<![\w./])[a-z]+(?:_[a-z]+\d*)+(?:=\w*)?|'')"
     pieces = re.split(code, " ".join(text.split()))
     return "".join(
         f"`{piece.strip('`')}`" if index % 2 else re.sub(r"([\\*_<>\[\]$~])", r"\\\1", piece)

@@ -117,7 +117,7 @@ class Config:
         None,
         "Directory with this server's certificate, its key and the cluster's CA: server.pem, server.key and ca.pem. "
         "`raftctl certs` makes it. tls.crt, tls.key and ca.crt work, too. "
-        "If you set it, all ports except the manhole's are encrypted, and need a certificate "
+        "If you set it, all ports except metrics_port and the manhole's are encrypted, and need a certificate "
         "of this CA. A relative path starts at the directory of this file.",
         section="Encryption",
     )
