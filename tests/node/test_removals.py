@@ -1,5 +1,5 @@
 """
-Removals that once broke a safety check, as scripts. docs/identity.md has the rules.
+Removals that once broke a safety check, as scripts.
 
 The cluster checks all invariants after each event, so a script can also fail between its assertions.
 """

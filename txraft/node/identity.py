@@ -1,9 +1,16 @@
 """
-Which cluster a server belongs to, and how a cluster is bootstrapped. `docs/identity.md` explains the whole rule.
+Which cluster a server belongs to, and how a cluster is bootstrapped. `docs/identity.md` has the rule for users.
 
 `servers` in raft.conf is a wish, not a log entry. An empty server writes entry 1 only when every listed server has
 answered, is empty, and has the same list. That entry names their data directories, and these give the cluster its id.
-Any other empty server waits until a leader or a candidate asks for its data directory.
+Any other empty server waits until a leader or a candidate asks for its data directory. This covers a server that has
+answered, and has crashed before it wrote entry 1: that entry names it, so it joins, and may vote at once.
+
+A server that is added later is named with its data directory only by the entry that makes it a voter. Otherwise, empty
+servers could elect a member that doesn't know that it was removed.
+
+The first entries of releases before 0.3 name no data directories, so the leader appends an entry that does as soon as
+it has met a server. A server that has only their entry 1, and has never had a leader, counts as empty.
 
 Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txraft.net.handshake` on connections.
 """
