@@ -29,8 +29,8 @@ otherwise. [Production setup](operate.md) shows the first ones that you need.
 CONNECTION = """\
 ## Connection options
 
-The commands that talk to a running server take these options. They say which server to ask, and how. With `--json`, most
-of these commands print their answer as JSON, for programs.
+The commands that talk to a running server take these options. They say which server to ask, and how. With `--json`,
+most of these commands print their answer as JSON, for programs.
 """
 
 CONF = """\
