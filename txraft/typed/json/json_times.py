@@ -13,7 +13,7 @@ TIMES = kinds.DateTimeType | kinds.TimeType
 _DAY = r"(?P<day>\d{4}-\d\d-\d\d)"
 _CLOCK = (
     r"(?P<minute>\d\d:\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
-    r"(?: ?(?P<offset>[Zz]|[+-]\d\d(?::?\d\d)?)(?:\[[\w/+-]+\])?)?"
+    r"(?: ?(?P<offset>[Zz]|[+-]\d\d(?::?\d\d)?)(?:\[[\w/:+-]+\])?)?"
 )
 _DATETIME, _TIME = re.compile(f"{_DAY}[Tt ]{_CLOCK}", re.ASCII), re.compile(_CLOCK, re.ASCII)
 
