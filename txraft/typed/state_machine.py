@@ -83,18 +83,22 @@ from txraft.unfinished import Unfinished
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
 PROPOSAL_PAUSE_MS = 50
-"""The least time between two commands of `on_leader` methods."""
+"""The shortest pause between two commands that `on_leader` methods propose."""
 PROPOSAL_RETRY_MS = 1000
-"""After this time, these methods are called although no entry has come, and the same command may be appended again."""
+"""After this time, the leader calls the `on_leader` methods even without a new entry, and may repeat a command."""
 MAX_PROPOSAL_BYTES = 64 << 10
 
 
 class _NoCall(msgspec.Struct, array_like=True, tag=""):
-    """Stands for the calls of a machine that has none."""
+    """A placeholder in the codec of the leader's calls, if a machine has no `on_leader` method."""
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
-    """The first chunk of a snapshot. The last two fields are left out until they are used, since 0.3 refuses them."""
+    """
+    The first chunk of a snapshot.
+
+    Release 0.3 refuses `switches` and `floor`, so they are left out while they have their defaults.
+    """
 
     index: int
     time_ms: int
@@ -113,14 +117,14 @@ class TypedStateMachine(MachineExtras):
     """
     A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls.methods`.
 
-    The first entry must be the machine's `upgrade`. `RaftNode` sees to that.
+    The first entry must be the machine's `upgrade`, which activates its first version. `RaftNode` appends that entry.
 
-    :ivar machine: the user's machine. Until a migration has switched it, that is an object of an old class.
-    :ivar parts: that machine, and its active parts, by path.
+    :ivar machine: the user's machine. While a migration is still to come, this is an object of an old class.
+    :ivar parts: the machine and its active parts, by path.
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
-    :ivar counts: of the active commands and queries, by their names with the path.
-    :ivar upgrade: see `IVersionedMachine`. It concerns the running class.
+    :ivar counts: a `Count` for each active command and query, by its name with the path.
+    :ivar upgrade: see `IVersionedMachine`. This entry activates the running class, which may be an old one.
     :ivar floor: see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
     """
@@ -144,7 +148,7 @@ class TypedStateMachine(MachineExtras):
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
         self._lineage = lineage_of(machine)
         for each in self._lineage.migrations:
-            # Now, since a deployment may replace the files.
+            # Compute and cache the fingerprint now, since a deployment may replace the files later.
             fingerprinted(each.old)
         stored = [*filter(has_store, [machine, *(each.old for each in self._lineage.migrations)])]
         self.txraft_files = Files(new_store(stored[0])) if stored else None
@@ -157,7 +161,7 @@ class TypedStateMachine(MachineExtras):
             self._require_sound()
 
     def _use(self, kind: Any, machine: Machine) -> None:
-        """Let an object of one of the lineage's classes run the entries from now on. Call `_follow` next."""
+        """Let `machine` apply the entries from now on. `kind` is its class in the lineage. Call `_follow` next."""
         self.machine, self.running_class = machine, kind
         REPLICAS[id(machine)] = self
         self.code = fingerprinted(kind)
@@ -172,13 +176,20 @@ class TypedStateMachine(MachineExtras):
         self.class_versions = {path: schema.version for path, schema in self._own.items()}
         self._objects = parts_in(machine)
         self._image = image_of(kind)
-        self._dues: tuple[object, Dues] = None, NEVER  # After the position for which they hold.
-        # When the `on_leader` methods were last asked, and after which entry. When each command was last returned.
+        self._dues: tuple[object, Dues] = None, NEVER  # A cache: a position, and the timers as they were there.
+        # When the `on_leader` methods were last called, and after which entry. Then, by method: when it last proposed a
+        # command, and that command.
         self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
         self._proposed: dict[str, tuple[int, bytes]] = {}
 
     def _require_sound(self) -> None:
-        """Refuse what is only a warning for a machine that an earlier release could serve. :raises TypeError:"""
+        """
+        Refuse mistakes in a class that no release before 0.3 could serve, such as a timer that never fires.
+
+        Other classes may have data already, so they get at most a warning.
+
+        :raises TypeError: the class has such a mistake.
+        """
         if (store := store_in(self.machine)) is not None and store.is_open:
             raise TypeError("__init__ uses the Database, but its tables begin empty; add the first rows in a command")
         entry = upgrades.decode(cast(bytes, self.upgrade)[1:])
@@ -241,12 +252,12 @@ class TypedStateMachine(MachineExtras):
             error.add_note(f"in call {len(outcomes) + 1} of the entry's pack")
             raise
         finally:
-            # A query gets the same random numbers as on a server that has restored a snapshot of this entry.
+            # A snapshot doesn't have the call's number. So a later query must not get random numbers that depend on it.
             attributes.pop(IN_PACK, None)
         return encode_outcomes(outcomes)
 
     def _decode_all(self, calls: list[bytes]) -> list[Any]:
-        """Decode short calls in one step. Return nothing if one of them needs more, or an outcome of its own."""
+        """Decode the calls of a pack in one step, for speed. Return an empty list if one is long or fails to decode."""
         if max(map(len, calls), default=0) > MAX_DEPTH:
             return []
         try:
@@ -294,11 +305,12 @@ class TypedStateMachine(MachineExtras):
         finally:
             store.end_query()
         if store.trouble is not None:
-            # The client asks another server.
+            # This server's database has failed. `Stopped` sends the client to another server.
             raise Stopped(str(store.trouble))
         if not store.interrupted:
             return outcome
-        # Also if the method has caught the interruption. `query_ended` counts an error.
+        # The query is unfinished even if the method has caught the interruption. `query_ended` will count its error, so
+        # don't count that twice.
         if outcome[:1] != b"=" and (count := self._count_of(request)) is not None:
             count.errors -= 1
         unfinished = Unfinished(outcome)
@@ -341,7 +353,8 @@ class TypedStateMachine(MachineExtras):
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False, call: Any = None) -> bytes:
         """Return the outcome of a call. `call` is the decoded `data`, if the caller has that already."""
         attributes = self.machine.__dict__
-        # Most commands use none of them, and this is faster than to remove what isn't there.
+        # Most commands use none of these three attributes. To look first is faster than to call `_forget_entry` each
+        # time.
         if "now" in attributes or "elapsed" in attributes or "random" in attributes:
             self._forget_entry()
         try:
@@ -372,7 +385,8 @@ class TypedStateMachine(MachineExtras):
             named = dict(zip(about.keywords, values[split:], strict=False))
             return encode_result(about, method(machine, *values[:split], **named), self._is_current)
         except STOPPING:
-            # These depend on the server. Another one may have carried out the command.
+            # These exceptions depend on the server, so they can't be the outcome. Another server may have applied the
+            # command.
             raise
         except BaseException as error:
             return self._fail(error, count)
@@ -387,13 +401,13 @@ class TypedStateMachine(MachineExtras):
         outcome = encode_error(error, self._is_current, self._modules, attributes_as_json(error))
         if count is not None:
             count.errors += 1
-            # The SQL of a new version fails until its tables are active, on standby and in a replay.
+            # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
             is_early = isinstance(error, InvalidStatement) and self.versions() != self.class_versions
             if count.kind == "command" and not is_early:
                 self._bug_log.note(
                     error, outcome, f"{self._name}.{count.name}", self.position[0], bool(self.transactions)
                 )
-        # Else the lines would add up if the machine raises the same object again.
+        # The machine may raise the same exception object again. Its traceback would then grow each time.
         error.__traceback__ = None
         return outcome
 
@@ -418,14 +432,14 @@ class TypedStateMachine(MachineExtras):
         return self._layout.parts[path].methods[name]
 
     def _forget_entry(self) -> None:
-        """Let the machine compute its time and its random numbers anew."""
+        """Clear the cached `now`, `elapsed` and `random`, so that the machine computes them for the current entry."""
         attributes = self.machine.__dict__
         for name in OF_ENTRY:
             if name in attributes:
                 del attributes[name]
 
     def metrics(self) -> Mapping[str, float]:
-        """Return what the methods `metrics` of the machine and its parts return. A query of that name doesn't count."""
+        """Collect what `metrics` of the machine and of each part returns. Skip a command or query of that name."""
         found: dict[str, float] = {}
         for path, part in self.parts.items():
             method = getattr(type(part), "metrics", None)
@@ -448,7 +462,7 @@ class TypedStateMachine(MachineExtras):
     def _next_dues(self) -> Dues:
         if self.switching.state.pending is not None:
             return NEVER
-        # Each step that may change the state makes a new tuple.
+        # Each step that may change the state replaces the tuple `_position`. So the same tuple means the same timers.
         if self._dues[0] is not self.machine._position:
             self._dues = self.machine._position, earliest([*map(self._dues_of, self._waking)])
         return self._dues[1]
@@ -475,12 +489,12 @@ class TypedStateMachine(MachineExtras):
         self.machine.__dict__["_position"] = index, time_ms, elapsed_ms
         self._forget_entry()
         has_woken = False
-        # A migration has copied the state. What is due meanwhile happens after it.
+        # A pending migration works on a copy of the state. So timers wait until the migration has ended.
         for part in self._waking if self.switching.state.pending is None else ():
             dues = self._dues_of(part)
             if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
                 if not has_woken:
-                    # Not those of the command at this index.
+                    # `wake` must get other random numbers than the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
                 self._attempt(part.wake, is_changing=True)
                 self._timers.wakes[part.wake] = self.machine._position
@@ -520,7 +534,7 @@ class TypedStateMachine(MachineExtras):
             return None
         self._asked = elapsed_ms, self.machine._position
         self._forget_entry()
-        # The method that has waited longest comes first, so a busy one doesn't keep the others from their turn.
+        # The method that has waited longest comes first, so that a busy one can't starve the others.
         for name in sorted(self._proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
             proposer, target = self._proposers[name]
             command: bytes | None = self._attempt(proposer, _leader_entry, target)
@@ -558,7 +572,7 @@ class TypedStateMachine(MachineExtras):
         return any(has_counters(part.machine) for part in layout_of(self._lineage.newest).parts.values())
 
     def floor_entry(self, cluster_id: str) -> bytes | None:
-        """Return the entry that raises the counters of a restored or recovered cluster. None: it was applied."""
+        """Return the entry that raises the counters of a restored or recovered cluster, or None if it was applied."""
         return None if self.floor.cluster_id == cluster_id else FLOOR + cluster_id.encode()
 
     # -- versions
@@ -623,7 +637,11 @@ class TypedStateMachine(MachineExtras):
         return b""
 
     def _follow_tables(self, transactions: Transactions, before: str | None) -> None:
-        """Make the tables of the active version, which may not be this server's. `before` is the last schema."""
+        """
+        Create or extend the tables, as the active version declares them. This server's class may declare later ones.
+
+        :param before: the SQL schema of the previous version. None: that version had no `Database`.
+        """
         now = self._constant(transactions, SQL)
         if before is None:
             transactions.store.create(now)
@@ -665,7 +683,11 @@ class TypedStateMachine(MachineExtras):
         return msgspec.structs.asdict(codec.decode_exactly(entry.state))
 
     def _follow(self, active: ActiveVersion | None) -> None:
-        """Do what these versions do from now on. None: there are none yet, so queries are those of the class."""
+        """
+        Switch calls, timers and the database to these versions.
+
+        :param active: None: no version is active yet, so queries use the class.
+        """
         self.active = active
         self._schemas = active.schemas if active else {}
         now = active or follow(None, self._own[""], parts={path: each for path, each in self._own.items() if path})
@@ -686,7 +708,11 @@ class TypedStateMachine(MachineExtras):
         self._run = self.txraft_additions.around(self._run)
 
     def _additions(self) -> Iterator[Added]:
-        """Yield the attributes that wait for a version. txraft's parts don't write to those of a later revision."""
+        """
+        Yield the attributes that this server's class has and the active version lacks.
+
+        Those that only a later revision adds are left out, since txraft's parts don't write to them early.
+        """
         if self.active is None or self.upgrade is None:
             return
         entry, versions = upgrades.decode(self.upgrade[1:]), self.versions()
@@ -699,7 +725,9 @@ class TypedStateMachine(MachineExtras):
                 yield Added(self._objects[path], title, path not in versions, codec, each.state)
 
     def _follow_store(self) -> None:
-        """Commands become transactions with the version that has the `Database`, and so on all servers at once."""
+        """
+        Run commands in transactions if the active version has a `Database`. So all servers begin at the same entry.
+        """
         own = transactions_of(self.machine)
         self.transactions: Transactions | None = own if own is not None and own.path in self._schemas else None
         self._run = self._carry_out if self.transactions is None else self._transact
@@ -734,7 +762,7 @@ class TypedStateMachine(MachineExtras):
     def _make_upgrade(self, level: int, with_version: bool) -> bytes:
         schemas = self._own if with_version or self.active is None else self._schemas
         if self._layout.is_new and schemas is self._own:
-            # No server of an earlier release can follow this entry anyway.
+            # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
             level = max(level, Level.V0_3)
         new, before, entries = parts_in(make(self.running_class)), self.versions(), {}
         for path, schema in schemas.items():
@@ -766,7 +794,11 @@ class TypedStateMachine(MachineExtras):
 
     @property
     def digest_method(self) -> str:
-        """See `IComparedMachine`. It depends on the active versions alone, so a later class is compared, too."""
+        """
+        See `IComparedMachine`.
+
+        The name has only the active versions, so that a server with a later class is compared, too.
+        """
         parts = "".join(f", {path} {schema.version}" for path, schema in sorted(self._schemas.items()) if path)
         return f"{METHOD}, version {self.version_in_force}{parts}"
 
@@ -841,7 +873,7 @@ class TypedStateMachine(MachineExtras):
 
 @implementer(IRestoring)
 class _Restoring:
-    """The next state of a replica."""
+    """Builds a replica's state from the chunks of a snapshot. `finish` then replaces the old state."""
 
     def __init__(self, replica: TypedStateMachine) -> None:
         self._replica = replica
@@ -924,7 +956,7 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
 
     :param first_chunk: the machine's first chunk in the newest snapshot; None if there is no snapshot.
     :param log: index and bytes of each committed entry of the kind COMMAND after that snapshot.
-    :raises WrongVersion: it can't. The message is the one of its start.
+    :raises WrongVersion: the server can't start with this data. It would give the same message.
     :raises ValueError: the chunk or an entry isn't of a typed machine.
     """
     active_schemas(machine, first_chunk, log)
@@ -944,7 +976,8 @@ def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) 
     return last[""].version if last else 0
 
 
-# To make a codec takes longer than all the rest of a new replica, and each test of a program makes one.
+# The codecs are cached. Making them takes longer than all the rest of a new replica, and each test of a program makes a
+# new replica.
 
 
 @functools.cache
