@@ -2,13 +2,14 @@
 How a class changes while its data lives on: versions, additions and migrations.
 
 - All servers change the versions of a machine and its parts at one entry. Until then, they refuse the same calls.
-  `schemas` says what may change. A client with the new class sends a refused call again as the old class would, if the
-  values allow that.
-- Until a version is active, its new attributes are reset after each command (`additions`). So a standby's writes to
-  them stay out of the state. A digest that leaves out a filled field confirms no server.
+  `schemas` says what may change. If the servers refuse a call of a newer client, the client sends it again in the form
+  of the old class, provided that the values fit.
+- Until a version is active, its new attributes are reset after each command (`additions`). So what a standby writes to
+  them stays out of the state. New fields are left out of digests. So if such a field holds data, an equal digest
+  doesn't confirm the server.
 - A migration is two entries (`migration_entries`). The second one says "switched" only if all members report the same
-  digest. A replay obeys that entry and checks the digest, so an edited method can't change the past. Values change
-  their classes by passing through a snapshot (`run_migration`).
+  digest. A replay obeys that entry and checks the digest, so an edited method can't change the past. To give values
+  their new classes, txraft writes them as a snapshot, and reads that with the new code (`run_migration`).
 """
 
 from txraft.compat.moved import also_has_names_of

@@ -1,15 +1,15 @@
 """
-What a server's class adds to the active version, until its own version is active.
+Keeps the new attributes and fields of a server's class out of the state, until the class's version is active.
 
-An old command may write to an addition meanwhile: on a standby, and under release 0.4 also after the new code has
-become active. But each server has got the new class at another entry of the log, so what it has written depends on that
-entry. This must never become part of the cluster's state:
+An old command may write to such an addition too early: on a standby, and under release 0.4 also after the new code has
+become active. Each server got the new class at a different entry of the log, so each has written something else. These
+writes must never become part of the cluster's state:
 
 - A new attribute or part is in no snapshot. So it gets its initial value again after each command.
-- A new field is in snapshots, but in no digest. So a digest can't confirm a state whose new fields may have left their
-  defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
-- The old class drops new fields. So once the new code is active, a snapshot that the old one has written confirms
-  nothing either (`State.restored`).
+- A new field is in snapshots, but in no digest. So a digest can't confirm a server whose new fields may differ from
+  their defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
+- The old class drops new fields from its snapshots. So once the new code is active, a server isn't confirmed by
+  restoring a snapshot of the old class (`State.restored`).
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Added(NamedTuple):
     """
     The new attributes of one part.
 
-    :ivar title: what messages call the part if it is new as a whole; else the owner of these attributes.
-    :ivar initial: their initial values, as `codec` encodes them.
+    :ivar title: the name of the part in messages, such as `Shop.mails`.
+    :ivar initial: the initial values of the attributes, as `codec` encodes them.
     """
 
     part: Machine
@@ -42,7 +42,8 @@ class Additions:
     """
     One replica's additions.
 
-    :ivar fills_fields: whether the last digest of this process has left out a field that may not have its default.
+    :ivar fills_fields: whether the last digest in this process has left out a new field that may differ from its
+        default.
     :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
     :ivar is_protected: see `protect`.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
@@ -57,20 +58,22 @@ class Additions:
         self._written: set[str] = set()
 
     def follow(self, added: Sequence[Added], version: int) -> None:
-        """These attributes wait for their version from now on. `version` is that of the machine's class."""
+        """Set the attributes that the active version lacks. `version` is that of the machine's class."""
         self._added, self._version = added, version
         if not added:
             self.early_write, self._written = "", set()
 
     def protect(self, is_protected: bool) -> None:
-        """Say whether the cluster has an active code. Entries from before that replay as they did in release 0.3."""
+        """
+        Turn `reset` on or off. It is off until the log activates code, so that older entries replay as in release 0.3.
+        """
         if is_protected:
             for each in self._added:
                 vars(each.part).update(asdict(each.codec.decode_exactly(each.initial)))
         self.is_protected = is_protected
 
     def around(self, run: Callable[[bytes, bool], bytes]) -> Callable[[bytes, bool], bytes]:
-        """Return a function that carries out a call as `run` does, and calls `reset` after a command."""
+        """Return a function that executes a call as `run` does, and calls `reset` after a command."""
 
         def run_and_reset(call: bytes, as_command: bool) -> bytes:
             outcome = run(call, as_command)
@@ -81,7 +84,7 @@ class Additions:
         return run_and_reset if self._added else run
 
     def reset(self) -> None:
-        """Give the new attributes their initial values, and note those that had others."""
+        """Give the new attributes their initial values, and note which ones a command had changed."""
         for each in self._added if self.is_protected else ():
             initial, attributes = asdict(each.codec.decode_exactly(each.initial)), vars(each.part)
             changed = [name for name, value in initial.items() if _differs(attributes.get(name), value)]

@@ -48,8 +48,9 @@ def migration(method: Any = None, /, *, drop: str | Iterable[str] = ()) -> Any:
     command. If it raises an exception, the earlier class stays active, and its state is unchanged.
 
     :param drop: the attributes and parts of the earlier class whose data may go, such as `"notes"` or `"billing.log"`.
-        They aren't carried over. Any other one must be carried over, or read by the method.
-    :raises TypeError: `drop` has something else than names.
+        They aren't carried over. So that no data is lost by mistake, each other attribute must be carried over, or be
+        read by the method.
+    :raises TypeError: an item of `drop` isn't a name.
     """
     names = (drop,) if isinstance(drop, str) or not isinstance(drop, Iterable) else tuple(drop)
     if not all(isinstance(name, str) for name in names):
@@ -69,9 +70,9 @@ class Migration:
     """
     A method with `@migration`.
 
-    :ivar old: the class that it reads.
-    :ivar new: the class that has it.
-    :ivar source: its text, as it was at the start. Empty if Python has none.
+    :ivar old: the class whose state the method reads.
+    :ivar new: the class that has the method.
+    :ivar source: the method's source, as it was when the server started. Empty if Python can't find it.
     """
 
     method: Callable[[Any, Any], object]
@@ -143,9 +144,9 @@ class Lineage:
 
     def running(self, active: Mapping[str, Schema]) -> Any:
         """
-        Return the class that runs the log while these schemas are active: the oldest one that isn't too old.
+        Return the class that applies entries while these schemas are active: the oldest with at least their version.
 
-        :raises WrongVersion: that class can't carry on such data.
+        :raises WrongVersion: that class can't take over data with these schemas.
         """
         version = active[""].version
         machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
@@ -166,7 +167,7 @@ class Lineage:
         return machine
 
     def following(self, machine: Any) -> Migration | None:
-        """Return the migration that leads farthest from one of these classes. None: it is the newest class."""
+        """Return the migration from this class to the highest version. None: this is the newest class."""
         found = [each for each in self.migrations if each.old == machine]
         return max(found, key=lambda each: version_of(each.new), default=None)
 
@@ -212,7 +213,7 @@ def renumbered_enums(machine: Any) -> Iterator[str]:
 
 
 def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
-    """Yield a warning for each migration of a class that takes over data of this version without one."""
+    """Yield a warning for each migration that won't run, because the class takes over data of `version` unchanged."""
     new = version_of(machine)
     for each in _migrations_in(machine) if version < new else ():
         yield (
@@ -247,7 +248,9 @@ def _migrations_in(machine: Any) -> list[Migration]:
 
 
 def _marked(machine: type) -> list[Any]:
-    """Return the migrations of a class. Its own replace those of its base classes, which make an earlier state."""
+    """
+    Return the migrations of a class. If it has its own, ignore those of its bases, which lead to earlier versions.
+    """
     for each in machine.__mro__:
         if found := [value for value in vars(each).values() if inspect.isfunction(value) and _is_marked(value)]:
             return found

@@ -3,10 +3,10 @@ The switch from an old class to a new one, as entries of the log. `txraft.node.d
 append them.
 
 A `Begin` fixes the state to migrate. Each server then migrates a copy of it, while the old class still answers queries.
-An `End` says whether the copies replace the state. A replay obeys that entry, whatever the method does by then: an
+An `End` says whether the copies replace the state. A replay obeys that entry, even if the method was edited since. An
 abandoned attempt stays abandoned, and a switch must give the state that it gave the first time.
 
-The leader appends no command between the two. If one gets there all the same, it voids the attempt.
+The leader appends no command between the two entries. If a command gets there anyway, the attempt is cancelled.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 MAX_PROBLEM = 600
-"""The characters of an exception that the log keeps."""
+"""How many characters of an exception's text the log keeps."""
 
 _LENGTH_BYTES = 4
 
@@ -69,9 +69,10 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
     """
     An entry that ends a migration.
 
-    :ivar index: that of the `Begin`. If that one isn't pending, this entry has no effect.
-    :ivar digest: of the new state, on which all members agree. Empty: the attempt is abandoned.
-    :ivar problem: why the same code needn't try again. Empty: it may. With the index 0, an operator has said so.
+    :ivar index: the index of the `Begin`. If that `Begin` isn't pending, this entry has no effect.
+    :ivar digest: the digest of the new state, on which all members agree. Empty: the attempt is abandoned.
+    :ivar problem: why the attempt has failed. The same code then doesn't try again. Empty: it may try again. An entry
+        with the index 0 comes from an operator, and clears the last problem.
     """
 
     index: int
@@ -109,7 +110,7 @@ class Switching:
     The migrations of one replica. See `txraft.node.deployments.migrations.Switching` for what the node uses.
 
     :param incomplete: returns `Begin.incomplete` for a migration.
-    :ivar state: the replicated part.
+    :ivar state: what all servers know about migrations. It is in snapshots.
     """
 
     _log = Logger()
@@ -127,7 +128,7 @@ class Switching:
     @property
     def _due(self) -> Migration | None:
         replica = self._replica
-        # The old class itself may be ahead of the cluster. Its upgrade comes first.
+        # Even the old class may have a higher version than the cluster. Then that version must be activated first.
         if replica.upgrade is not None or replica.active is None or not self._offers:
             return None
         return self._lineage.following(replica.running_class)
@@ -184,11 +185,15 @@ class Switching:
         return self._attempt
 
     def restore(self, state: Switches) -> None:
-        """A snapshot has replaced the replica's state."""
+        """
+        Replace `state`, as after a snapshot was restored. Forget this server's attempt, which was for the old state.
+        """
         self.state, self._attempt = state, None
 
     def void(self) -> None:
-        """The state is about to change, so the result of a pending attempt would be outdated."""
+        """
+        Cancel a pending migration. Call this before the state changes, since the migrated copy would lack the change.
+        """
         if self.state.pending is not None:
             self.restore(msgspec.structs.replace(self.state, pending=None))
 
@@ -222,7 +227,7 @@ class Switching:
                 raise
             except BaseException as error:
                 raise _not_repeated(migration, index, f"now it raises {_problem_of(error)}") from None
-            # Another release may have another kind of digest.
+            # Another release may compute digests in another way. Compare only those of the same method.
             if attempt.digest != digest and attempt.digest.partition(":")[0] == digest.partition(":")[0]:
                 raise _not_repeated(migration, index, "now it gives another state")
         replica.become(attempt.successor)
@@ -273,7 +278,7 @@ class Attempt:
     def _migrate(self, alive: Alive) -> tuple[bytes, list[bytes], str]:
         """Return the description of the new rows, the chunks of the new attributes, and the digest of both."""
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
-        # A forked child has its own copy.
+        # The migration destroys the old machine, so it needs a copy. A forked child has one already.
         if os.getpid() == self._pid:
             old = copy_as(migration.old, migration.old, self._replica.state())
             for path, part in parts_in(old).items():
@@ -289,7 +294,7 @@ class Attempt:
                 store.begin_migration(rows, self._file, alive)
             chunks = migrate(migration, old, successor.machine, alive)
             if (old_store := store_in(old)) is not None and old_store.trouble is not None:
-                # The method has caught it.
+                # The old database has failed, and the user's method has caught the exception.
                 raise old_store.trouble
             described = b"" if store is None else store.end_migration(alive)
             parts = sorted(successor.digest(_now_and_then(alive)).items())
@@ -341,7 +346,7 @@ class Attempt:
             self.problem = _problem_of(error)
 
     def _load(self, chunks: Iterable[bytes], digest: str, described: bytes) -> Iterator[None]:
-        # Each server gets its state from the chunks, as after a restart. So none has what a snapshot would lose.
+        # Each server reads its new state from the chunks, as after a restart. So a later restart changes nothing.
         reader = Reader(image_of(self._migration.new))
         for chunk in chunks:
             reader.add(chunk)
@@ -367,14 +372,20 @@ class Attempt:
 
 
 def _unshared(machine: Machine, kind: Any) -> list[object]:
-    """Return the values that only this machine has. A command may have put a constant of a module into the state."""
+    """
+    Return the attribute values that nothing else refers to, so that `release` may empty them.
+
+    A command may have put a module's constant into the state. That must stay intact.
+    """
     state = state_of(machine, kind)
-    # The references are those of the machine, of `state`, and of the argument.
+    # Three references are expected: from the machine, from `state`, and from the argument of `getrefcount`.
     return [state[name] for name in state if sys.getrefcount(state[name]) <= 3]
 
 
 def _now_and_then(alive: Alive) -> Callable[[int], None]:
-    """Return a `progress` for a digest. A sign of life takes several times as long as the digest of a record."""
+    """
+    Return a `progress` for a digest that calls `alive` only now and then. That call costs more than a record's digest.
+    """
     left = PIECE_ITEMS
 
     def progress(count: int) -> None:
@@ -397,10 +408,12 @@ def _copy_of(old: Any, newest: Any) -> str:
 def _offer_of(migration: Migration, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
     code = fingerprinted(migration.new)
     text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
-    # A new part begins with the leader's revision, so all members must have that. Release 0.4 has none above 2.
+    # A new part begins with the leader's revision, so all members must have the same one. Release 0.4 has revision 2 at
+    # most, and doesn't put it into the offer.
     if (revision := max(each.revision for each in schemas.values())) > 2:
         text += f" {revision}"
-    # Release 0.4 would ignore these fields of the `Begin`. With another offer, the migration waits until it has gone.
+    # Release 0.4 would ignore `Begin.renumbered` and `Begin.incomplete`. So they change the offer, and the migration
+    # waits until no member has that release.
     text += repr(closed) if any(closed) else ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
@@ -441,7 +454,7 @@ def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
 
 
 def after_switch(before: ActiveVersion, begin: Begin) -> ActiveVersion:
-    """Return what is active when a migration has replaced `before`. Old calls stay if the new class accepts them."""
+    """Return the `ActiveVersion` after a migration. Old calls stay valid if the new class accepts them."""
     schemas, closed = begin.schemas, {*begin.renumbered, *begin.incomplete}
     methods = [
         {full_name(path, name): method for path, each in side.items() for name, method in each.methods.items()}
@@ -458,7 +471,7 @@ def after_switch(before: ActiveVersion, begin: Begin) -> ActiveVersion:
 
 
 def _accepts(new: Method, old: Method, count: int) -> bool:
-    """Return whether a call of the old method with so many arguments is a call of the new one."""
+    """Return whether a call of the old method with `count` arguments is a call of the new one."""
     pairs = zip(new.parameters, old.parameters[:count], strict=False)
     return (
         new.is_command == old.is_command

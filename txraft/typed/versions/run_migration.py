@@ -1,8 +1,9 @@
 """
 Runs one migration: makes the state of a new class from that of an old one.
 
-Values change their classes on the way through a snapshot (`txraft.typed.snapshots.image`), which names classes without
-their modules. So they keep all that a restart keeps, and the result is sure to fit into a snapshot.
+To turn objects of old classes into objects of new ones, the values are written as a snapshot, and read with the new
+code. That works because a snapshot names classes without their modules (`txraft.typed.snapshots.image`). So the values
+keep all that a restart keeps, and the result is sure to fit into a snapshot.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
     """
     Give a new machine its state, and return that as the chunks of an image.
 
-    :param old: it is useless afterwards, so pass a copy.
+    :param old: the old machine. The migration destroys it, so pass a copy.
     :param alive: called after each step, except in the user's method.
     :raises Exception: what the method raises, or a `ValueError` for data that would be lost or can't be stored.
     """
@@ -53,7 +54,11 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
 
 
 def copy_as(machine: Any, source: Any, state: Mapping[str, object]) -> Machine:
-    """Return an object of the class `machine` with a copy of a state. It is that of `source`, or an earlier version."""
+    """
+    Return an object of the class `machine` with a copy of a state.
+
+    The state is that of the class `source`, or of an earlier version.
+    """
     made = make(machine)
     set_state(made, _read(image_of(machine), image_of(source).write(state), lambda: None, machine != source))
     return made
@@ -81,7 +86,7 @@ def carried_by(migration: Migration) -> list[str]:
     for path, part in layout_of(migration.old).parts.items():
         if path in new_parts:
             fitting = {name for name in _fitting(part, new_parts[path]) if not migration.drops(part.full(name))}
-            # The attributes of our own parts refer to each other, so they stay together.
+            # The attributes of txraft's own parts refer to each other. So all of them are carried over, or none.
             if not fitting >= (own := _own_attributes(part)):
                 fitting -= own
             found += [part.full(name) for name in part.attributes if name in fitting]
@@ -142,7 +147,7 @@ class _Translation:
 
 
 class _Names:
-    """Stands for the `Classes` of one attribute."""
+    """Replaces the `Classes` of one attribute in a `_Translation`, and gives old classes the names of new ones."""
 
     def __init__(self, translation: _Translation, new: Classes) -> None:
         self._translation, self._new = translation, new
@@ -250,7 +255,11 @@ def _take_part(migration: Migration, source: str, old: dict[str, Machine], path:
 
 
 def _empty_and_named(migration: Migration, state: Mapping[str, object]) -> set[str]:
-    """Return the empty attributes that the method would read if they had data, as in a loop that has nothing to do."""
+    """
+    Return the empty attributes that the method's code names.
+
+    They needn't be read: the method may use them only inside of a loop that has nothing to do.
+    """
     named = _names_in(inspect.unwrap(migration.method).__code__)
     empty = (name for name, value in state.items() if value is None or (isinstance(value, Sized) and not len(value)))
     return {name for name in empty if name.rpartition(".")[2] in named}
@@ -276,7 +285,9 @@ def _require_nothing_lost(migration: Migration, unread: set[str]) -> None:
 
 
 def _require_converted(migration: Migration, read: set[str]) -> None:
-    """To read data doesn't save it if the method can't reach the new state, as with `cents = ...` for `self.cents`."""
+    """
+    Refuse a method that reads old data but never uses `self`, as with `cents = ...` instead of `self.cents = ...`.
+    """
     names = sorted(name for name in read if not migration.drops(name))
     if names and not _uses_self(inspect.unwrap(migration.method).__code__):
         raise ValueError(

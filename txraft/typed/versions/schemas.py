@@ -1,12 +1,12 @@
 """
 What a version of a machine looks like, and whether it can replace another one.
 
-The active version is part of the replicated state. All servers change it at the same entry of the log, when each of
-them has the new class. Until then, a server with the new class does what the old one does: it refuses calls that the
-active version doesn't have, and its new attributes don't count.
+The active version is part of the replicated state. All servers change it at the same entry of the log, once each of
+them has the new class. Until then, a server with the new class behaves like one with the old class: it refuses calls
+that the active version lacks, and keeps its new attributes out of snapshots and digests.
 
 Each part of a machine has a version and a schema of its own. In its owner's schema, it is an attribute of the type
-`PART`. So a server whose class lacks the part stops, also if its release knows nothing of parts. One entry activates
+`PART`. So a server whose class lacks the part stops, even if its release knows nothing of parts. One entry activates
 the versions of all parts.
 """
 
@@ -53,11 +53,11 @@ class Schema(msgspec.Struct, frozen=True):
 
     :ivar wakes: whether the class has a method `wake`.
     :ivar digest: empty. Releases 0.2 and 0.3 kept a digest of the class's code here.
-    :ivar constants: what data leaves to the classes: the encoded values of enum members, such as `Level.LOW`, and the
-        defaults of fields, such as `Point.x`. It also has the `outline_of` each record class that no annotation names,
-        such as a subclass. These are keys without a value, which all releases keep in their snapshots.
-        A `Database` has its tables and its limit here, see `txraft.typed.model.stores`. txraft's other parts have their
-        `revision` here.
+    :ivar constants: what stored data relies on, but doesn't contain. These are the encoded values of enum members, such
+        as `Level.LOW`, and the defaults of fields, such as `Point.x`. Further facts are here because all releases keep
+        this dict in their snapshots. Each record class that no annotation names, such as a subclass, has its
+        `outline_of` as a key without a value. A `Database` has its tables and its limit here, see
+        `txraft.typed.model.stores`. txraft's other parts have their `revision` here.
     """
 
     version: int
@@ -82,8 +82,8 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     An entry that activates a version.
 
     :ivar after: the version that it replaces, or 0. If another one is active, the entry has no effect.
-    :ivar state: initial values of the attributes that the version before lacks. So they are equal on all servers, even
-        if a later class has other ones.
+    :ivar state: the initial values of the attributes that the previous version lacks. They are in the entry so that all
+        servers use the same values, even a server whose later class has other defaults.
     :ivar level: the `Level` that all members have. An entry that only raises it repeats the active version.
     :ivar parts: the same for each part, by path, also for parts of parts. Their own `level` and `parts` are left out.
         The entry has no effect if the `after` of any of them isn't active.
@@ -96,7 +96,7 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     parts: dict[str, Upgrade] = {}
 
     def applies_to(self, active: Mapping[str, Schema]) -> bool:
-        """Return whether this entry has an effect. If it hasn't, another leader's entry has come first."""
+        """Return whether this entry replaces the active versions. False: another leader's entry has come first."""
         replacing = {path: each for path, each in {"": self, **self.parts}.items() if each.after}
         return replacing.keys() == active.keys() and all(
             each.after == active[path].version and each.schema.revision >= active[path].revision
@@ -108,11 +108,11 @@ class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The active version.
 
-    :ivar calls: the tags of the calls that it carries out, see `txraft.typed.calls.methods`. Those of earlier versions
-        are included, because old clients still use them.
+    :ivar calls: the tags of the calls that the servers accept, see `txraft.typed.calls.methods`. The tags of earlier
+        versions are included, because old clients still use them.
     :ivar level: the `Level` of calls, outcomes and snapshots.
     :ivar parts: the schema of each part, by path. Their calls are in `calls`.
-    :ivar marks: by the name of a method with its path; see `txraft.typed.model.numbering`.
+    :ivar marks: the mark of each method that has one, by its name with the path. See `txraft.typed.model.numbering`.
     """
 
     schema: Schema
@@ -181,7 +181,9 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
 
 
 def _outlines(part: Part) -> dict[str, bytes]:
-    """Return what a later version must know about undeclared classes, to compare its state with this version's."""
+    """
+    Return the names and fields of the record classes that no annotation names. A later version needs them for digests.
+    """
     undeclared = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
     return dict.fromkeys(sorted(map(outline_of, undeclared)), _any.encode(None))
 
@@ -189,7 +191,7 @@ def _outlines(part: Part) -> dict[str, bytes]:
 def follow(
     before: ActiveVersion | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
 ) -> ActiveVersion:
-    """Return what is active when `schema` and the schemas of these parts have replaced `before`."""
+    """Return the `ActiveVersion` after `schema` and the schemas of these parts have replaced `before`."""
     marks = before.marks if before else {}
     calls = {
         marked(tag.encode(), marks.get(full_name(path, name), 0)).decode()
@@ -205,11 +207,11 @@ def require_all_compatible(
     name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None = None
 ) -> None:
     """Like `require_compatible`, for the schemas of a machine and its parts, by path."""
-    # An owner comes first, and misses a part that `own` lacks.
+    # Owners sort before their parts. So if `own` lacks a part, its owner's check fails before the part is looked up.
     for path in sorted(active):
         steps = path.split(".") if path else []
         owners = [".".join(steps[:count]) for count in range(len(steps))]
-        # An owner chooses the type arguments and the class of its part.
+        # An owner chooses the class and the type arguments of its part. So the owner's new version may change the part.
         may_differ = any(own[each].version > active[each].version for each in owners)
         title = ".".join([name, *steps])
         require_compatible(title, own[path], active[path], may_differ, obstacles, active[""].version)
@@ -224,11 +226,11 @@ def require_compatible(
     machine_version: int = 0,
 ) -> None:
     """
-    Check that a server with the class `own` can carry on data of the version `active`.
+    Check that a server with the class `own` can take over the data of the version `active`.
 
     :param name: the name of the class, for messages. That of a part is followed by the path.
-    :param may_differ: the class needs no higher version for a change.
-    :param obstacles: judges a change of tables. None: each one needs a migration.
+    :param may_differ: whether the class may have changed although its version is the same.
+    :param obstacles: returns the changes of tables that need a migration. None: each change needs one.
     :param machine_version: for a part, the active version of its machine.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
@@ -244,7 +246,7 @@ def require_compatible(
     may_differ |= own.revision > active.revision
     of_store = [*_changes_of_store(active.constants, own.constants, obstacles)]
     changes = [*_changes(active, own), *of_store]
-    # A higher version wouldn't help for other tables.
+    # If the tables need a migration, don't advise the user to raise the version. That alone wouldn't help.
     may_differ |= not all(is_compatible for _, is_compatible in of_store)
     if new == old and changes and not may_differ:
         # A part's class may be txraft's, so only the machine's version is surely the user's to raise.

@@ -6,8 +6,8 @@ appends one entry that raises the counters to a floor: the entry's time of day i
 million tokens a second, so each floor is above all tokens from before, also above those after an earlier floor.
 `txraft.node.token_floor` decides when to append the entry.
 
-A part with such counters has a method `_raise_counters(floor)`, which does nothing if they are that high already. It
-must work with each version of the part, since a backup may have any.
+A part with such counters has a method `_raise_counters(floor)`, which leaves higher counters unchanged. The method must
+work with each version of the part, since a backup may have any.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
         return Floor(cluster_id, max(self.value, min(1000 * time_ms, MAX_FLOOR)))
 
     def raise_counters(self, parts: Iterable[Machine]) -> None:
-        """Call this again when there are new parts. The lost history may have had them, too."""
+        """
+        Raise the parts' counters to the floor. Call this again for new parts, since the lost history may have had them.
+        """
         for part in parts:
             if self.value and has_counters(type(part)):
                 part._raise_counters(self.value)  # type: ignore[attr-defined]
