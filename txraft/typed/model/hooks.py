@@ -1,8 +1,8 @@
 """
 Methods of a machine that one of its parts calls, such as those with `txraft.parts.on_failed`.
 
-A hook is code, and not state: the part finds it in the classes of its owners. So no snapshot has it, a migration takes
-that of the new class, and the fingerprint covers it like any other method.
+A hook is code, and not state: the part finds it in the classes of its owners. So no snapshot has a hook. After a
+migration, the hooks of the new class apply. The fingerprint covers a hook like any other method.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from txraft.typed.values.generics import class_of
 F = TypeVar("F", bound=Callable[..., Any])
 
 REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
-"""Replicas by the `id` of their machine, which mustn't refer to them: users copy and pickle machines."""
+"""The replica of each machine, by the machine's `id`. It isn't an attribute, since users copy and pickle machines."""
 
 
 @attrs.frozen
@@ -48,7 +48,7 @@ class Hook:
             raise TypeError(f'@{self.decorator} needs the name of a part as a text, as in @{self.decorator}("mails")')
 
     def mark(self, method: F) -> F:
-        """Make a function this hook. :raises TypeError: it can't be called with one argument, or wouldn't run."""
+        """Mark a method as this hook. :raises TypeError: it doesn't take one argument, or has `async` or `yield`."""
         name = getattr(method, "__qualname__", repr(method))
         lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if not inspect.isfunction(method) or any(is_lazy(method) for is_lazy in lazy):
@@ -92,7 +92,8 @@ def call_hooks(part: Machine, topic: str, argument: Callable[[], object]) -> Non
                 with part._txraft_undo.savepoint():
                     getattr(owner, name)(argument())
             except (*STOPPING, FatalError):
-                # These depend on the server. Another one may have run the hook.
+                # These exceptions depend on the server, so they must stop it. Another server may have run the hook to
+                # its end.
                 raise
             except BaseException as error:
                 _report(error, f"{type(owner).__name__}.{name}", owners[-1][1])

@@ -34,15 +34,15 @@ EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 OF_ENTRY = ("now", "elapsed", "random")
 """The attributes that depend on the entry. All parts of a machine share them."""
 _OWNER = "txraft owner"
-"""Where `vars` of a part has the machine that it is an attribute of. No attribute of a user can have this name."""
+"""The key in a part's `vars` for the machine that owns it. It has a space, so no attribute of a user has this name."""
 IN_PACK = "txraft call"
-"""While a pack is applied, where `vars` of the machine has the number of the running call, from 0."""
+"""While a pack is applied: the key in the machine's `vars` for the number of the running call, from 0."""
 TAKES_PARTS = "txraft takes parts"
-"""During a migration, where `vars` of the new machine has the function that lets `self.outbox = old.mails` work."""
+"""During a migration: the key in the new machine's `vars` for the function that handles `self.outbox = old.mails`."""
 NEW_STORE = "_txraft_new_store"
 """The method that only `Database` has. See `txraft.typed.model.stores`."""
 OWN_PARTS = "txraft.parts."
-"""How the names of the modules with txraft's own parts begin."""
+"""The prefix of the modules that have txraft's own parts."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -95,7 +95,7 @@ class Machine:
     """
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
-    _txraft_undo: Undo = Undo()  # With a `Database`, all parts share another one. This one records nothing.
+    _txraft_undo: Undo = Undo()  # This one records nothing. With a `Database`, the parts share a real one.
     _txraft_revision: int = 1  # See `txraft.typed.model.revisions`.
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -111,7 +111,12 @@ class Machine:
         return machine
 
     def __enter__(self) -> typing.Self:
-        """Return this machine. Type checkers see in it what `txraft.client.connect` returns, for use in `with`."""
+        """
+        Return this machine.
+
+        To a type checker, the result of `txraft.client.connect` is a machine. This method lets it accept
+        `with connect(...)`.
+        """
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -146,8 +151,8 @@ class Machine:
         """
         How much time has passed in the cluster. Use it for durations, such as that of a lease.
 
-        It is the same on every server, and never decreases. If somebody sets the clocks, `now` jumps, but this doesn't.
-        In a test, you can set it.
+        It is the same on every server, and never decreases. If somebody sets the clocks, `now` jumps, but `elapsed`
+        doesn't. In a test, you can set it.
         """
         return MS * self._position[2]
 
@@ -173,7 +178,7 @@ class Machine:
         """
         Override this to do everything that is due at `self.elapsed` and `self.now`, such as to expire leases.
 
-        Every server does so at the same place between the commands. Afterwards, `wake_at` must return a later time.
+        Every server calls it at the same place in the log. Afterwards, `wake_at` must return a later time.
         """
 
     def check(self) -> None:
@@ -188,10 +193,12 @@ def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Mach
     """
     Make a method of a `Machine` a command, which every server executes in the same order.
 
-    The caller gets its result. If it raises an exception, the caller gets that, and the server goes on.
+    The caller gets its result. If the method raises an exception, the caller gets the exception, and the server goes
+    on.
 
-    There is no rollback: what the command had changed before the exception stays changed. So validate first. Only a
-    machine with a `txraft.parts.Database` undoes those changes.
+    There is no rollback. If `transfer` debits one account and then raises an exception, the debit stays, on every
+    server. So validate first, and change the state last. Only a machine with a `txraft.parts.Database` undoes such
+    changes.
     """
     return cast(Callable[Concatenate[Machine, P], R], _mark(method, "command"))
 
@@ -224,7 +231,7 @@ def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
     returns the command's arguments as a tuple, or None if there is nothing to do. It must not change the state, and it
     must be quick: the leader calls it soon after each entry, and at least once a second.
 
-    The command may come late or twice, so it must check that it still applies. Clients can't call it.
+    The command may be applied late or twice, so it must check that it is still needed. Clients can't call it.
 
     :raises TypeError: `target` isn't a command.
     """
@@ -242,9 +249,9 @@ def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
     """
     Refuse wrong arguments early: clients call `check` with them before they send the command or query.
 
-    `check` refuses by raising an exception. It isn't part of the command: a server calls it only for `raftctl call` and
-    HTTP, where it stands in for the client. So it may use what differs between servers, and the method can't rely on
-    it.
+    `check` refuses by raising an exception. It isn't part of the command, so it may use what differs between servers. A
+    server calls it only for `raftctl call` and HTTP, where the server acts as the client. A call from another command
+    isn't checked, so the method can't rely on the check.
     """
 
     def mark(method: F) -> F:
@@ -263,19 +270,19 @@ def is_machine(kind: Any) -> bool:
 
 
 def _is_part(kind: Any) -> bool:
-    # A machine that is also a dataclass has always been plain data in an attribute.
+    # A machine that is also a dataclass stays plain data, as it was in the releases without parts.
     return is_machine(kind) and not dataclasses.is_dataclass(class_of(kind))
 
 
 class PartName:
     """
-    What a class has in the place of a part, such as `Shop.mails`. Clients name methods with it: `Shop.mails.put`.
+    The class attribute for a part, such as `Shop.mails`. Clients use it to name the part's methods: `Shop.mails.put`.
 
     It has no `__get__`, so an object reads its part as fast as any other attribute.
     """
 
     def __init__(self, owner: type[Machine], path: str, initial: object = None) -> None:
-        # Any plain name could hide a method of the part.
+        # These names have a prefix, since any plain name could hide a method of the part.
         self.txraft_owner, self.txraft_path, self.txraft_initial = owner, path, initial
 
     def __repr__(self) -> str:
@@ -302,7 +309,7 @@ class PartName:
             raise AttributeError(
                 f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
             )
-        # The next use finds it without this method.
+        # Cache the method, so that the next lookup doesn't get here.
         method = vars(self)[name] = layout.methods[path]
         return method
 
@@ -336,7 +343,7 @@ def lost_timers(machine: type[Machine]) -> Iterator[str]:
     for name in ("wake", "wake_at"):
         bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
         for first, hidden in itertools.pairwise(bases):
-            # A class that overrides the method of its own base class, or that calls it, knows what it does.
+            # Hiding is intended if a class overrides the method of its own base class, or calls it through `super`.
             used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
             if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
                 yield (
@@ -352,7 +359,7 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     Return the type arguments that count for a machine, by the class that has the type variables.
 
     Before there were parts, a type variable meant `Any`, even in `class Names(Box[str])`. The tags of calls depend on
-    that, so it stays so for each machine that could be served then.
+    the types, and must not change. So a machine that those releases could serve still gets no type arguments.
     """
     is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
     return arguments_of(machine) if is_new else {}
@@ -376,7 +383,8 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
         try:
             part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
         except TypeError as error:
-            # For a wrong type argument, as in `Jobs[Path]`, the part's private attribute would tell the user nothing.
+            # For a wrong type argument, as in `Jobs[Path]`, the error names a private attribute of the part. Name the
+            # user's attribute instead.
             place, _, why = str(error).partition(": ")
             if not (is_txrafts(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
                 raise
@@ -490,7 +498,8 @@ def _require_types(machine: type[Machine]) -> None:
                 f"`{name}: dict[str, int]`, or `{name}: ClassVar = ...` if it is a constant"
             )
     for name, value in untyped_parts(machine):
-        # Other machines may be there in classes that were served before there were parts. The lint warns of them.
+        # Refuse only txraft's own parts. A class from before there were parts may hold another machine, so that only
+        # gets a warning.
         if is_txrafts(type(value)):
             raise TypeError(why_untyped(machine, name, value))
 

@@ -5,8 +5,8 @@ Arguments and results carry a member's value, and a tag only covers the set of v
 would send PAID, and the servers would read CANCELLED. To prevent that, such a migration gives each method with that
 enum a *mark*: the version that it activates. From then on, the mark is part of the method's tags.
 
-The marks are replicated state, since a class forgets them when its migration is removed. A refusal tells them to the
-client, which sends its call again if its class has the same numbers.
+The marks are replicated state, since a class forgets them when the user removes its migration. When a server refuses a
+call, it sends the marks. The client then sends its call again with the mark, if its class has the same enum values.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def marked(call: bytes, mark: int) -> bytes:
 
 
 def renumbered(old: Any, new: Any) -> list[str]:
-    """Return the methods of two classes whose arguments or results have a member of an enum with two values."""
+    """Return the methods whose arguments or results use an enum in which the new class gives a member another value."""
     before, after = layout_of(old).methods, layout_of(new).methods
     return [name for name in after if name in before and _differ(_enums_of(before[name]), _enums_of(after[name]))]
 
@@ -70,7 +70,7 @@ class Numbering:
 
     :ivar version: that of the client's class. None: the client takes its types from the servers.
     :ivar own: the marks that the migrations of that class give.
-    :ivar marks: by method. They begin as `own`, so an old class refuses these calls.
+    :ivar marks: by method. They begin as `own`, so that servers that haven't migrated yet refuse these calls.
     """
 
     version: int | None = None
@@ -111,7 +111,7 @@ def _marks_of(machine: Any) -> dict[str, int]:
     """Return the marks that the migrations of a class and of its old classes give."""
     kind, marks = class_of(machine), dict[str, int]()
     for _, method in inspect.getmembers(kind, lambda each: inspect.isfunction(each) and hasattr(each, "txraft_drops")):
-        # A client's class may lack the types of the state, and only a server judges a migration.
+        # Ignore mistakes here: a client's class may lack the types of the state, and the servers check each migration.
         with contextlib.suppress(TypeError, NameError, AttributeError, LookupError):
             old = typing.get_type_hints(method)[[*inspect.signature(method).parameters][-1]]
             if old.version < kind.version:

@@ -22,19 +22,19 @@ from txraft.typed.values.generics import class_of, substitute
 Method = Callable[..., Any]
 
 LEADER = "leader:"
-"""Comes before the name of a command that only the leader appends, see `on_leader`."""
+"""The prefix for the name of a command that only the leader appends. See `on_leader`."""
 
 
 @attrs.frozen
 class Part:
     """
-    One machine in a layout; also the root.
+    One machine in a layout: the root, or one of its parts.
 
     :ivar title: what messages call it, such as `Shop.mails`.
     :ivar attributes: the types of its state, without its own parts.
     :ivar parts: the names of its own parts.
     :ivar methods: its commands and queries, by their names in its schema. Their `__name__` has the path.
-    :ivar proposers: the names of its `on_leader` methods, and of their commands in `methods`.
+    :ivar proposers: for each `on_leader` method, by its name: the key of its command in `methods`.
     """
 
     path: str
@@ -57,7 +57,7 @@ class Layout:
 
     :ivar parts: by path. An owner comes before its parts.
     :ivar methods: the commands and queries that clients may call, by their names with the path.
-    :ivar is_new: whether no release before 0.3 could serve the machine.
+    :ivar is_new: whether the machine needs release 0.3 or later, as it does with parts or type arguments.
     """
 
     parts: dict[str, Part]

@@ -1,13 +1,15 @@
 """
 How txraft changes its own parts without touching the classes that users derive from them.
 
-`version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. That becomes active like a
-version, and has the active value in a part's methods. All parts share one count, with one number for each release:
-2 for 0.4, and 3 for 0.5. A part that changes takes its release's number, even if it skips some. So each change raises
-the highest revision in a machine, which stands for all of them when the leader compares the members.
+`version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. A revision becomes active like a
+version, and a part's methods see the active revision in that attribute.
 
-A subclass may already have a name that a later revision adds. Such names begin with two underscores if they are
-private. The public ones are in `_txraft_added`, and give way.
+All parts share one count, with one number for each release: 2 for 0.4, and 3 for 0.5. A part that changes takes its
+release's number, even if it skips some. So each change raises the highest revision in a machine. The leader needs only
+that highest revision to compare the members.
+
+A user's subclass may already have a name that a later revision adds. So new private names begin with two underscores.
+New public names are listed in `_txraft_added`, and the subclass's meaning wins (`give_way`).
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
-"""The revision in which each public record got its last field. A user's machine that has one changes with it."""
+"""
+The revision in which each public record got its last field. A user's machine that uses the record gets that revision,
+too.
+"""
 
 
 def revision_of(own: int, classes: Iterable[type]) -> int:
@@ -28,13 +33,15 @@ def revision_of(own: int, classes: Iterable[type]) -> int:
 
 
 def among_parts(revisions: Iterable[int]) -> dict[str, int]:
-    """Return what a list of the parts' versions says about their revisions. Release 0.3 has 1, and says nothing."""
+    """
+    Return the highest revision, as an item for a dict of parts' versions. Empty for revision 1, as in release 0.3.
+    """
     highest = max(revisions, default=1)
     return {REVISION: highest} if highest > 1 else {}
 
 
 class _Absent:
-    """Hides a method of a base class from an attribute that has no value in its class."""
+    """Hides a base class's method where a subclass declares an attribute of that name without a value."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -44,7 +51,7 @@ class _Absent:
 
 
 def give_way(machine: type) -> None:
-    """Let a user's class mean by each name what it meant before txraft's part had a method of that name."""
+    """Where a later revision has added a method whose name a user's class already uses, keep the user's meaning."""
     added = {name: each for each in machine.__mro__ for name in vars(each).get("_txraft_added", ())}
     for name, part in added.items():
         if inspect.getattr_static(machine, name) is not vars(part)[name]:

@@ -1,8 +1,8 @@
 """
-What the engine does for a machine with a `Database`. A `Store` is state that is too large for attributes.
+Transactions, schemas and files for a machine with a `Database`. A `Store` holds state that is too large for attributes.
 
-Such a machine gets `Transactions`. On a server, `TypedStateMachine` begins and ends them. An ordinary object, as in a
-test, gets wrappers of its methods that do so.
+Such a machine gets `Transactions`. On a server, `TypedStateMachine` begins and ends them. An *ordinary* object is one
+that no server runs, as in a test. Its methods get wrappers that begin and end the transactions.
 
 The declared tables and the limit are in the part's `Schema`, so they change at one entry of the log, like all else in a
 version. In a snapshot, the chunks of the store come between the head and the attributes.
@@ -34,7 +34,9 @@ R = TypeVar("R")
 
 SQL = "sql"
 MAX_BYTES = "sql max_bytes"
-"""Keys in `Schema.constants`: the declared text, and the limit. Each object has one, such as `sql table orders`."""
+"""
+Keys in `Schema.constants`, for the declared SQL and the size limit. Each SQL object has a key, too: `sql table orders`.
+"""
 
 _MUTABLE = (
     *(kinds.ListType, kinds.SetType, kinds.DictType, kinds.TypedDictType, kinds.ByteArrayType, kinds.MemoryViewType),
@@ -58,15 +60,16 @@ class Receiver(Protocol):
 
 class Store(Nested, Protocol):
     """
-    The rows of a machine. Its content and its files mean nothing to the engine, which only passes them on.
+    The rows of a machine. `txraft.typed` never looks into a store's content or files, and only passes them on.
 
     :ivar directory: for its files. None: they are in memory.
-    :ivar trouble: what has gone wrong on this server. From then on each method raises it, whatever a command catches.
-    :ivar on_trouble: called once with that.
+    :ivar trouble: the error with which the store has failed on this server. From then on, each method raises it, even
+        if a command has caught it.
+    :ivar on_trouble: called once, with that error.
     :ivar is_active: whether the active version has the store. That only changes messages.
     :ivar interrupted: the statement at which the last query was interrupted; empty if it wasn't.
     :ivar installs: how often its content was replaced.
-    :ivar libraries: the names and versions of what decides its results.
+    :ivar libraries: the names and versions of the libraries on which its results depend, such as SQLite.
     :ivar descriptors: the open files that a forked child needs.
     """
 
@@ -90,7 +93,9 @@ class Store(Nested, Protocol):
         """Return a text for each difference between two schemas that needs a migration."""
 
     def extend(self, old: str, new: str) -> None:
-        """Make the tables of one schema those of another, whatever the limit is. There must be no `obstacles`."""
+        """
+        Change the tables from the old schema to the new one, ignoring the size limit. There must be no `obstacles`.
+        """
 
     def limit(self, max_bytes: int) -> None:
         """Use the limit of the active version, and the rules of its revision."""
@@ -102,7 +107,9 @@ class Store(Nested, Protocol):
         """Give up the content, and return it."""
 
     def freeze(self) -> Any:
-        """Return a read-only copy of the content, cheaply. While it lives, a child that is forked now can read."""
+        """
+        Return a read-only copy of the content, cheaply. While the copy exists, a child that is forked now can read it.
+        """
 
     def close(self) -> None:
         """Free the files and the memory, for good."""
@@ -120,13 +127,17 @@ class Store(Nested, Protocol):
         """Give the queries in the body this long, instead of their short limit. They may raise `MemoryError`."""
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
-        """Fork in the body. This yields the locks that the child must test first, or None; see `Forker.run`."""
+        """
+        Prepare for a fork in the body.
+
+        Yield a function with which the child tests its locks, or None; see `Forker.run`.
+        """
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         """
         Return a slow function that names the tables whose indexes don't fit their rows. None: no table can have one.
 
-        It calls its argument now and then, and gives up if that returns True.
+        The function calls its argument now and then, and gives up if that returns True.
         """
 
     def repair(self, sql: str) -> int:
@@ -136,7 +147,7 @@ class Store(Nested, Protocol):
         """Return the content as it is now."""
 
     def receiver(self, directory: str | None) -> Receiver:
-        """Return what reads `chunks`."""
+        """Return a receiver that turns the result of `chunks` into content again."""
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """Return a digest of each table."""
@@ -151,7 +162,7 @@ class Store(Nested, Protocol):
         """Return what `adopt` needs. :raises ValueError: the tables aren't as declared."""
 
     def adopt(self, file: Any, description: bytes) -> None:
-        """Take over what a migration has made, also in a child."""
+        """Take over the rows that a migration has written to `file`, even if it ran in a child process."""
 
 
 class Transactions(Undo):
@@ -186,7 +197,7 @@ class Transactions(Undo):
         return result
 
     def unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a function. For an ordinary object that is in no command and no query, do so in a transaction."""
+        """Call a function. Wrap it in a transaction if the object is ordinary, and no command or query is running."""
         if self._is_served or self._is_reading or self.depth:
             return function(*arguments, **keywords)
         return self.run(function, *arguments, **keywords)
@@ -314,7 +325,9 @@ def is_of_store(key: str) -> bool:
 
 @functools.cache
 def fingerprinted(kind: Any) -> Code | None:
-    """Return the code of a class. SQLite decides what the commands of one with a store do, so its version counts."""
+    """
+    Return the code of a class. With a store, that includes SQLite's version, on which the commands' results depend.
+    """
     code = code_of(kind)
     return with_libraries(code, new_store(kind).libraries) if code and has_store(kind) else code
 
@@ -325,12 +338,12 @@ class Files:
 
     :ivar directory: where stores keep their files. Without a server that sets it, they stay in memory.
     :ivar on_trouble: see `Store`.
-    :ivar store: that of the class that runs, if it has one.
+    :ivar store: the store of the running class, if that has one.
     :ivar descriptors: see `Store`.
     """
 
     def __init__(self, unused: Store) -> None:
-        """:param unused: a store of the kind that one of the classes has."""
+        """:param unused: an empty store of any class in the lineage. It stands in while the running class has none."""
         self.descriptors, self._unused = unused.descriptors, unused
         self.directory: str | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None
@@ -342,7 +355,7 @@ class Files:
         self.use(self.store)
 
     def use(self, store: Store | None) -> None:
-        """Another class runs from now on."""
+        """Switch to the store of the class that runs from now on, and close the previous store."""
         if self.store is not None and self.store is not store:
             self.store.close()
         self.store = store

@@ -63,7 +63,7 @@ def waking_order(paths: Iterable[str]) -> list[str]:
 
 def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None:
     """
-    In a test, add to `now` and `elapsed` of a machine, and do what the servers would do then, also for its parts.
+    In a test, let time pass: advance `now` and `elapsed`, and fire the timers of the machine and its parts.
 
     This calls `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
 

@@ -1,7 +1,7 @@
 """
 Lets a command be undone. Only a machine with a `Database` has transactions; see `txraft.typed.model.stores`.
 
-Three things change in a command, and each has its own way back:
+A command can change three kinds of state, and each is undone in its own way:
 
 | what | how it is undone |
 |---|---|
@@ -43,11 +43,11 @@ class Undo:
     """
     The transaction of one machine and all its parts. Call each recording method *before* the change.
 
-    A rollback takes the steps back in reverse order. So each step finds the state that its change has left.
+    A rollback undoes the changes in reverse order. So each step finds the state as it was right after its change.
 
     :ivar depth: how many savepoints are open. On a hot path, `if undo.depth:` saves the calls.
     :param attributes: `vars` of the machine and of each part.
-    :param kept: the names in these that a rollback leaves alone.
+    :param kept: the attributes that a rollback doesn't restore.
     """
 
     __slots__ = ("_attributes", "_kept", "_nested", "_steps", "depth")
@@ -85,7 +85,7 @@ class Undo:
     def heappush(self, heap: list[T], item: T) -> None:
         """Do `heapq.heappush`, and record it."""
         if self.depth and heap and not item < heap[(len(heap) - 1) >> 1]:  # type: ignore[operator]
-            # It stays at the end, like most new jobs.
+            # The item stays at the end of the heap, as most new jobs do.
             self._steps.append((heap.pop, ()))
         elif self.depth:
             path, at = [], len(heap)
@@ -101,7 +101,7 @@ class Undo:
             items: list[Any] = heap
             last, at = len(heap) - 1, 0
             path = [(last, heap[last])]
-            # The way of `heapq`: down to a leaf, along the smaller children.
+            # Record the path that `heapq` takes: down to a leaf, along the smaller children.
             while at < last:
                 path.append((at, heap[at]))
                 at = 2 * at + 1
@@ -142,7 +142,7 @@ class Undo:
             self._steps.clear()
 
     def rollback(self, savepoint: Savepoint) -> None:
-        """Undo the changes since the last `begin`, which has returned this."""
+        """Undo the changes since the last `begin`, which has returned `savepoint`."""
         count, saved = savepoint
         self.depth -= 1
         while len(self._steps) > count:
