@@ -41,13 +41,15 @@ from txraft.typed.values.types import Description, describe
 Method = Callable[..., Any]
 
 PLAIN = (type(None), bool, int, float, str, bytes)
-"""What an exception may carry to the caller, as arguments and attributes."""
+"""The types of the arguments and attributes that an exception keeps on its way to the caller."""
 
 AS_JSON = "__json__"
-"""The attribute of an outcome's exception that has the other attributes, as a JSON object in a text."""
+"""In an encoded exception, the attribute that holds further attributes as the text of a JSON object."""
 
 STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, DatabaseFailed)
-"""What stops the server if a machine raises it. These depend on the server, so they can't be a call's outcome."""
+"""
+The exceptions that stop the server if a machine raises them. They depend on the server, so they can't be an outcome.
+"""
 
 MAX_RESULT_DEPTH = 400
 """How deep a result may be nested. Python could do a little more, but how much depends on the server."""
@@ -116,10 +118,10 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
 @functools.lru_cache(1024)
 def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list[int], list[Any]]:
     """
-    Bind the arguments once for all calls of this shape, since that takes as long as all the rest of a call.
+    Bind the arguments once for all calls of this shape. Binding takes as long as all the rest of a call.
 
-    Return where each value of the call is among the positional arguments, the named ones and the defaults, in that
-    order. Also return those defaults.
+    Return places and defaults. Join the positional arguments, the named ones and these defaults, in that order. Each
+    place is the index in that sequence of one of the call's values.
 
     :raises TypeError: the arguments don't fit the signature.
     """
@@ -153,12 +155,14 @@ def name_of_call(call: bytes) -> str:
 
 def require_flat(call: bytes) -> None:
     """
-    Call this before decoding a call, unless that has at most `MAX_DEPTH` bytes. All servers must refuse the same calls.
+    Refuse a call that is nested too deeply, with a limit that is the same on all servers.
+
+    Call this before decoding a call that has more than `MAX_DEPTH` bytes.
 
     :raises ValueError: the arguments are nested in too many levels.
     """
     if is_deep(call):
-        # Python has a limit, too. But how much of it is left depends on the server.
+        # Python's recursion limit won't do, since the depth that is left differs between servers.
         raise ValueError(_DEEP_ARGUMENTS)
 
 
@@ -166,10 +170,10 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     """
     Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
 
-    :raises CommandFailed: the exception is not built in, not txraft's, and no class of the machine's modules. Or it
-        is a `CancelledError`, or no `Exception`.
+    :raises CommandFailed: the method's exception can't be raised here. Its class isn't built in, txraft's, or in the
+        machine's modules. Or it is a `CancelledError`, or no subclass of `Exception`.
     :raises UpgradePending: the active version doesn't have the call.
-    :raises TypeError: the result hasn't the annotated type.
+    :raises TypeError: the result doesn't have the annotated type.
     """
     kind, content = outcome[:1], outcome[1:]
     if kind == b"=":
@@ -237,7 +241,7 @@ def encode_error(
         attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}
         attributes["__notes__"] = [*getattr(error, "__notes__", ()), *lines_of(error)]
         data = (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
-        # A session keeps no answer of more than 64 KiB, and the addition must not cost a caller its exception.
+        # A session keeps no answer of more than 64 KiB, so add the JSON only if the exception is short.
         if as_json and is_current and len(data) < 32 << 10:
             data = _ERROR.encode_exactly((name, arguments, attributes | {AS_JSON: as_json}))
         return b"!" + data
@@ -304,7 +308,9 @@ def _means_cancelled(kind: type) -> bool:
 
 
 def _find(method: Method, path: list[str]) -> object:
-    """Return what the machine's modules have by the end of this path, such as `Shop.Closed` for `app.Shop.Closed`."""
+    """
+    Find a class by its dotted name in the machine's modules. The end suffices: `Shop.Closed` for `app.Shop.Closed`.
+    """
     if len(path) == 1:
         return getattr(builtins, path[0], None)
     if ".".join(path[:-1]) == CommandFailed.__module__:
@@ -365,11 +371,11 @@ class Signature:
     :ivar types: the parameters' types, as annotated.
     :ivar parameters: descriptions of the parameters.
     :ivar calls: for each number of arguments, a type that encodes as a call, and its codec.
-    :ivar result: for results.
+    :ivar result: the codec of the method's results.
     :ivar check: see `before_sending`.
     :ivar equal: the parameter that `arrives_equal`, or an empty text.
-    :ivar plain_counts: with so many positional arguments, the type of a call binds them as the method does, and the
-        call needs nothing but `encode_plain`.
+    :ivar plain_counts: the numbers of positional arguments that allow the fast path. There, the call's struct binds the
+        arguments as the method would, and `encode_plain` suffices.
     """
 
     is_command: bool
@@ -431,9 +437,10 @@ def _plain_counts(about: Signature) -> frozenset[int]:
 @functools.cache
 def probe_of(method: Method) -> Method:
     """
-    Return a query that has the tag of a method's shortest call, and no arguments.
+    Return a query with which a client finds out whether the active version has a method.
 
-    So it never runs. It raises `UpgradePending` if the active version doesn't have that call, and else another error.
+    The query has the tag of the method's shortest call, and no arguments. The servers never run it. It raises
+    `UpgradePending` if the active version lacks that call, and another error otherwise.
     """
 
     def probe(self: object) -> None: ...

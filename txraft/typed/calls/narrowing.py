@@ -2,8 +2,8 @@
 Calls of a client whose class is newer than the active version.
 
 The tag of a call depends on the types of its parameters. So the servers refuse each call of a method whose types have
-grown, and send the parameters that they have. If the values fit those, the client sends the call again as the older
-class would have sent it. The servers need no rule for this, so they all do the same whatever their class is.
+grown, and send the method's active parameters. If the values fit these older types, the client sends the call again as
+the older class would have sent it. The servers need no rule for this, so they all do the same whatever their class is.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _Unknown(Exception):
 
 def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
     """
-    Return a call as the active version has it. Return empty bytes if that can't mean the same.
+    Return a call in the form of the active version, or empty bytes if no such call means the same.
 
     :param methods: see `METHODS`.
     """
@@ -104,7 +104,9 @@ def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> obje
 
 
 def _key(key: object, old: Description, outer: dict[str, Description]) -> object:
-    """A key stays hashable, so it can't lose a field."""
+    """
+    Return a dict's key if the older type has it unchanged. Without a field, it would be a dict, which isn't hashable.
+    """
     if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(key):
         raise _Unknown
     return key

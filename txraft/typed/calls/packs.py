@@ -1,8 +1,8 @@
 """
 Packs: several calls of one client as one command, with one entry of the log, one place in the session and one answer.
 
-Most of the cost of a short call is in what surrounds it, and the calls of a pack share that. Each still runs as a
-command of its own would: with its own outcome, random numbers and transaction.
+Most of a short call's cost is overhead: its entry, its place in the session and its answer. The calls of a pack share
+that cost. Each call still runs like a separate command, with its own outcome, random numbers and transaction.
 
 A pack is `PACK`, then a msgpack array with each call as bytes. Its answer is such an array with their outcomes. An
 outcome that was too long for the session is `NOT_KEPT`, and a text follows.
@@ -18,19 +18,21 @@ from txraft.typed.calls.prefixes import PACK
 
 NOT_KEPT = b"~"
 MAX_OUTCOME_BYTES = (64 << 10) - 5
-"""What a session keeps for a call that travels alone. All servers must keep the same, so never change this."""
+"""
+The longest outcome that a session keeps, as for a call outside of a pack. All servers must agree, so never change it.
+"""
 _TOO_LONG = NOT_KEPT + b"the command was carried out, but a result that takes more than 65536 bytes cannot be kept"
 
 MAX_PACK_CALLS = 128
 MAX_PACK_BYTES = 64 << 10
 MAX_PACK_US = 2000
 """
-A server applies a pack without a break, while heartbeats wait. So its calls are expected to take at most so many
-microseconds together, which is a fifth of the default `apply_slice_ms`.
+How many microseconds the calls of a pack should take together, at most. A server applies a pack without a break, while
+heartbeats wait. This is a fifth of the default `apply_slice_ms`.
 """
 
 OVERHEAD_BYTES = 5
-"""A pack has at most so many bytes of its own, and as many more for each call."""
+"""A pack's encoding adds at most this many bytes, and at most as many again for each call."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -48,7 +50,9 @@ def calls_in(command: bytes) -> list[bytes]:
 
 
 def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
-    """Return the answer to a pack. Each outcome has its own limit, so a long one costs the other calls nothing."""
+    """
+    Return the answer to a pack. Each outcome has its own limit, so a long one can't make the other calls lose theirs.
+    """
     if max(map(len, outcomes), default=0) > MAX_OUTCOME_BYTES:
         outcomes = [each if len(each) <= MAX_OUTCOME_BYTES else _TOO_LONG for each in outcomes]
     return _encode(outcomes)

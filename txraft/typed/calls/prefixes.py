@@ -1,7 +1,7 @@
 """
-How each entry of a typed machine begins that isn't a single call.
+The first bytes of a typed machine's special entries. All other entries are single calls.
 
-No call begins with `UPGRADE`, so an old entry never passes for one of these. Clients may send only a `PACK`.
+No call begins with `UPGRADE`, so an old entry is never mistaken for a special one. Clients may send only a `PACK`.
 """
 
 UPGRADE = b"\xc0"

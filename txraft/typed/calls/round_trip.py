@@ -1,8 +1,8 @@
 """
 Lets a client refuse an argument that would arrive as another value.
 
-The encoding has no types of its own for a `Decimal`, a set or a dataclass. The annotation turns them back. Where that
-is `Any`, or another type, they arrive as a text, a list or a dict.
+The encoding has no types of its own for a `Decimal`, a set or a dataclass. The server restores such a value from the
+parameter's annotation. If the annotation is `Any` or another type, the value arrives as a text, a list or a dict.
 """
 
 from __future__ import annotations
@@ -50,7 +50,9 @@ def require_equal(where: str, sent: Any, arrived: Any) -> None:
 
 
 def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
-    """Return the pairs of parts that decide about two values that `==` calls different. None: they do differ."""
+    """
+    For two values that `==` calls different, return the pairs of items or fields to compare next. None: they do differ.
+    """
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
         return ((f"[{number}]", *pair) for number, pair in enumerate(zip(sent, arrived, strict=True)))
     if isinstance(sent, dict) and isinstance(arrived, dict) and len(sent) == len(arrived):
@@ -59,7 +61,7 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
             return [(" has a key that", *pair) for pair in zip(sent, arrived, strict=True)]
         return ((f"[{reprlib.repr(key)}]", item, arrived[key]) for key, item in sent.items())
     if isinstance(sent, dt.datetime) and isinstance(arrived, dt.datetime) and sent.tzinfo and arrived.tzinfo:
-        # In the hour that the clocks repeat, a time equals none of another zone.
+        # When summer time ends, an hour repeats. Python calls a time in that hour unequal to any time of another zone.
         return None if sent - arrived else ()
     if type(sent) is not type(arrived):
         return None

@@ -2,7 +2,8 @@
 What a client and a server say to each other, on the port for typed state machines.
 
 Each message is one frame (`txraft.formats.framing`) with a msgpack array. Its first item is the message's type. Many
-messages may travel in one frame, as `Requests` or `Replies`, if both sides know that: an earlier version doesn't.
+messages may travel in one frame, as `Requests` or `Replies`, if the receiver has said that it understands these. Early
+releases don't.
 
 The client first says `Hello`, and may repeat it at any time. It numbers its other requests, and may send many of them
 before the first reply. Replies may come in any order.
@@ -25,16 +26,19 @@ DEFAULT_PORT = 29921
 
 MAX_PENDING = 4096
 MAX_PENDING_BYTES = 4 << 20
-"""A client sends no further request while so many are pending. One request may be larger."""
+"""A client sends no further request while this many requests or bytes are pending. A single request may be larger."""
 
 MAX_JOINED_BYTES = 1 << 20
-"""Above this size, messages aren't joined, as it would help little. For a server, `max_command_bytes` counts, too."""
+"""
+Messages are joined only up to this size, since more would save little. A frame to a server must also fit
+`max_command_bytes`.
+"""
 JOINED_OVERHEAD_BYTES = 80
 """A joined request is at most this much longer than the command or the query in it."""
 
 MAX_WATCHES = 10_000
 MAX_WATCH_BYTES = 4096
-"""A client has at most so many watches at a time, and the query of each is at most so long."""
+"""How many watches a client may have at a time, and how long the query of each may be."""
 
 MAX_RESULT_BYTES = 64 << 20
 MAX_OVERHEAD_BYTES = 1024
@@ -66,7 +70,7 @@ class Open(_Message, tag=1):
 
 
 class Command(_Message, tag=2):
-    """Carry out a command in a session. See `RaftNode.propose_in_session`."""
+    """Apply a command in a session. See `RaftNode.propose_in_session`."""
 
     id: int
     session: str
@@ -77,7 +81,9 @@ class Command(_Message, tag=2):
 
 class Pack(Command, tag=7):
     """
-    A command whose body has several calls, see `txraft.typed.calls.packs`. A client begins one only after `Costs`.
+    A command whose body has several calls, see `txraft.typed.calls.packs`.
+
+    A client sends packs only after it has got `Costs`.
     """
 
 
@@ -90,7 +96,7 @@ class Query(_Message, tag=3):
 
 class StaleQuery(_Message, tag=8):
     """
-    Answer a query from this server's own state, if that is at most so old. See `txraft.node.requests.stale`.
+    Answer a query from this server's own state, if that is at most `max_age_ms` old. See `txraft.node.requests.stale`.
 
     Only a server with `Welcome.answers_stale` understands it.
     """
@@ -164,9 +170,9 @@ class Result(_Message, tag=2, omit_defaults=True):
     """
     What the state machine returned for a command or a query.
 
-    If the active version doesn't have the call, `methods` describes those that it has. See
-    `txraft.typed.calls.narrowing`. From release 0.5 on, `version` is then the active one. For that and for `marks`, see
-    `txraft.typed.model.numbering`.
+    If the active version doesn't have the call, `methods` describes the active methods; see
+    `txraft.typed.calls.narrowing`. From release 0.5 on, the server then also sends the active `version` and its
+    `marks`; see `txraft.typed.model.numbering`.
     """
 
     id: int
@@ -186,9 +192,9 @@ class Reason(IntEnum):
     SESSION_EXPIRED = 2
     """Nothing was done. Open a new session."""
     OUTCOME_UNKNOWN = 3
-    """The command may or may not be carried out. Repeat it in its session."""
+    """The command may or may not be applied. Repeat it in its session."""
     RESULT_LOST = 4
-    """The command may have been carried out, but there will never be a result."""
+    """The command may have been applied, but there will never be a result."""
     REFUSED = 5
     """Nothing was done, and repeating the request doesn't help."""
 
@@ -216,7 +222,7 @@ class Replies(_Message, tag=5):
 
 class Costs(_Message, tag=6):
     """
-    The cluster takes packs. A server says so, again and again, to a client that sends several commands at a time.
+    The cluster accepts packs. A server sends this regularly to a client that has several commands pending.
 
     `call_us` has the microseconds that a call has lately taken, by the name of each command that has run on the server.
     """
