@@ -21,7 +21,7 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
     Return an ordinary object of a class with the state in a file of `raftctl backup`. It needs no server.
 
     If the backup is of an earlier version, this runs the migrations as the servers would. So use it to test a migration
-    on real data, or to export data. What a migration raises arrives here.
+    on real data, or to export data. If a migration raises an exception, this function raises it, too.
 
         bank = txraft.load_backup(Bank, "bank.backup")
         assert sum(bank.cents.values()) == 502_000
@@ -48,7 +48,7 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
         replica.txraft_files.keep_in(directory)
     restoring = replica.restoring()
     with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
-        # First, so that damage isn't blamed on the class.
+        # Verify the whole file first, so that damage isn't blamed on the class.
         name = reader.verify().meta.machine
     with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
         first = reader.next_chunk() or b""

@@ -18,9 +18,9 @@ from txraft.errors import InvalidStatement
 from txraft.typed.calls.methods import error_in
 
 TIMED_PER_SECOND = 1000
-"""So many calls of a method are timed in each second. Further calls are sampled."""
+"""Up to this many calls of a method are timed in each second. Further calls are sampled."""
 SAMPLE_EVERY = 61
-"""A prime, so that a workload with a period doesn't always show its same call."""
+"""Then one call in this many is timed. It is a prime, so that a periodic workload doesn't always show the same call."""
 RECENT_WEIGHT = 1 / 8
 """How much the last timed call counts in `Count.recent_s`."""
 MAX_LOGGED_TEXT = 200
@@ -78,10 +78,11 @@ class BugLog:
 
     def note(self, error: BaseException, outcome: bytes, name: str, index: int, is_rolled_back: bool = False) -> None:
         """
-        Log the exception, unless the code has raised it on purpose or the log already has its line.
+        Log the exception, unless the code has raised it on purpose, or its line was logged before.
 
         :param error: with its traceback.
-        :param outcome: the encoded exception. It has the text, so none of the user's code runs on this server alone.
+        :param outcome: the encoded exception. Its text is used, since `str(error)` would run user code on this server
+            alone.
         :param name: of the command, such as `Bank.transfer`.
         :param index: of the command's entry.
         """
@@ -129,7 +130,7 @@ def _is_users(step: TracebackType) -> bool:
 
 
 def _is_on_purpose(step: TracebackType) -> bool:
-    """Return whether this is a `raise` statement. One in Python's library is like an error of a built-in."""
+    """Return whether this step is a `raise` statement. One in Python's standard library doesn't count as intended."""
     return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and _package(step) not in sys.stdlib_module_names
 
 

@@ -56,7 +56,7 @@ class TypedPlugin(Plugin):
         self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 
     def build(self, options: dict[str, str]) -> IStateMachine:
-        # A class named `Api` gets these keys of txraft, too.
+        # txraft's own keys `api_port` and `api_parts` look like settings of a class named `Api`.
         if unknown := options.keys() - {"api_port", "api_parts"}:
             raise ConfigError(f"{min(unknown)} is unknown: the state machine {self.name} has no settings")
         return TypedStateMachine(self.machine)

@@ -4,7 +4,8 @@ The port for clients of typed state machines: one protocol per connection.
 `txraft.typed.calls.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
 result is there. So a slow request delays no other one.
 
-A client repeats what has no answer, in its session. So a connection can be closed at any time, and nothing is lost.
+A client repeats each request that has no answer, in its session. So a connection can be closed at any time, and nothing
+is lost.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ ENTRY_BYTES = 40
 """Requests that arrive together are handled together, up to this size and number. An entry of the log adds to each."""
 
 COSTS_S = 0.1
-"""A client that sends several commands at a time gets `Costs` at most so often."""
+"""A client that sends several commands at a time gets `Costs` at most once in this time."""
 
 _REASONS: tuple[tuple[type[Exception], Reason], ...] = (
     (NotLeader, Reason.NOT_LEADER),
@@ -93,7 +94,7 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     """Serve the clients of `txraft.client` on `client_port`. The machine's `apply` and `query` must return bytes."""
     # A client that sends a slightly too long command gets an error, and isn't disconnected.
     max_bytes = 2 * host.settings.max_command_bytes + MAX_OVERHEAD_BYTES
-    # A client may have these maximums pending, so reading stops above them.
+    # A client may have up to `MAX_PENDING` requests and `MAX_PENDING_BYTES` pending. So stop reading only above these.
     limits = ConnectionLimits(max_bytes, MAX_PENDING + 1, MAX_PENDING_BYTES + max_bytes + 1, MAX_UNREAD_BYTES, HELLO_S)
     return host.listen(partial(ClientConnection, machine=machine), limits=limits, has_users=True)
 
@@ -113,7 +114,7 @@ class ClientConnection(Connection):
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # When the client may get `Costs` next.
         self._watches: dict[int, Deferred[object]] = {}
-        # What the client has said before this server knew the users.
+        # A `Hello` that must wait until this server knows the users.
         self._early: Hello | None = None
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -135,7 +136,7 @@ class ClientConnection(Connection):
         try:
             requests, user = self._reader.feed(data), self.user
             lone: Any = requests[0] if len(requests) == 1 else None
-            # A pack takes the other way, where `Costs` follow it.
+            # A pack goes through `_take_all`, which also sends `Costs`.
             if type(lone) in JOINABLE and user is not None and user.may_write:
                 self._ask_alone(lone)
             else:
@@ -149,7 +150,8 @@ class ClientConnection(Connection):
         queries: list[Command | Query] = []
         for request in requests:
             if type(request) is Pack and not self._takes_packs():
-                # Another server has allowed it. This one has yet to apply the entry that tells it so.
+                # Another server has told the client that it may send packs. This one hasn't yet applied the entry that
+                # allows them.
                 self._send(Refused(request.id, Reason.NOT_LEADER, "this server takes no packs of calls yet"))
             elif isinstance(request, Command):
                 commands.append(request)
@@ -230,7 +232,7 @@ class ClientConnection(Connection):
         return [request for request, refusal in refusals if refusal is None]
 
     def _groups(self, requests: Sequence[Any]) -> Iterator[list[Any]]:
-        """Divide requests into groups for the node. Each of several in a group is short enough for it."""
+        """Divide requests into groups for the node. A request that exceeds the size limit is a group of its own."""
         group: list[Any] = []
         group_bytes = 0
         settings = self.host.settings
@@ -247,7 +249,9 @@ class ClientConnection(Connection):
             yield group
 
     def _ask(self, group: list[Any]) -> None:
-        """Give the node commands, or queries. Together they take much less of its time than one by one."""
+        """
+        Give the node a group of commands, or of queries. A group takes much less time than its requests one by one.
+        """
         size = sum([len(request.body) for request in group])
         if isinstance(group[0], Query):
             self.pending += len(group)
@@ -313,7 +317,9 @@ class ClientConnection(Connection):
     # -- replies
 
     def _tell_costs(self, outcomes: object) -> object:
-        """Send `Costs` if they are due. They precede these outcomes, so they count for the calls that follow them."""
+        """
+        Send `Costs` if they are due. They go out before the outcomes, so that the client has them for its next calls.
+        """
         now = self.host.reactor.seconds()
         # The second case is a clock that was set back.
         is_due = now >= self._costs_at or now + 2 * COSTS_S < self._costs_at < inf

@@ -1,8 +1,8 @@
 """
 What one server notices about the methods that no client waits for: `wake_at`, `wake` and those with `@on_leader`.
 
-None of it is replicated state, and no result depends on it. The sentences go to everybody who may read the cluster's
-health. So they have an exception's class and line, and leave its text to the log: that may have users' data.
+None of it is replicated state, and no result depends on it. Everybody who may read the cluster's health sees these
+messages. So they name only an exception's class and line. Its text may have users' data, and goes only to the log.
 """
 
 from __future__ import annotations
@@ -18,10 +18,13 @@ from twisted.logger import Logger
 from txraft.typed.counts import users_line
 
 REMEMBERED_MS = 300_000
-"""How long an exception of `wake` counts if nothing is due after it. The next call may be days away."""
+"""How long an exception of `wake` is reported if no timer is left due. The next call of `wake` may be days away."""
 
 STUCK_WAKES = 3
-"""A timer that is due after so many calls of `wake` in a row is stuck. Once is no proof: its owner may have set it."""
+"""
+A timer is stuck if it is still due after this many calls of `wake` in a row. One call proves nothing, since the part's
+owner may have set the timer again.
+"""
 
 NO_RESULT = object()
 
@@ -39,7 +42,7 @@ class TimerFaults:
     The faults of one replica. A method is a bound method of the machine or of a part.
 
     :ivar faults: of the methods whose last call has failed.
-    :ivar wakes: the position of the last call of each `wake`, until `note_due` finds that it has done its work.
+    :ivar wakes: the position of the last call of each `wake`, until `note_due` finds that its timer is no longer due.
     """
 
     _log = Logger()
@@ -65,7 +68,11 @@ class TimerFaults:
         self.faults[method] = _Fault(what, elapsed_ms)
 
     def note_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
-        """Note what `wake_at` says at a position. Without a command since `wake`, that shows what `wake` has left."""
+        """
+        Note whether a timer is due at a position.
+
+        If no command has run since `wake`, a due timer means unfinished work.
+        """
         if wake not in self.wakes:
             return
         is_after_wake = self.wakes[wake] is position
@@ -79,7 +86,9 @@ class TimerFaults:
             self._left_due[wake] = self._left_due.get(wake, 0) + 1
 
     def of_timer(self, part: Any, elapsed_ms: int) -> tuple[str, str] | None:
-        """Return the name of the method by which a part's timer fails, and the rest of a sentence about it."""
+        """
+        Return the method that makes a part's timer fail, and the rest of a sentence about it. None: the timer works.
+        """
         if fault := self.faults.get(part.wake_at):
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
         left_due, fault = self._left_due.get(part.wake, 0), self.faults.get(part.wake)

@@ -50,7 +50,7 @@ CHANGING_ALONE = {
     "sort",
     "update",
 }
-"""Methods of containers that change them. The others count only if their result isn't used."""
+"""Methods that change a container. Those in `CHANGING` always count, and the others only if their result isn't used."""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
 _MAKERS = ("dataclasses", "msgspec")
@@ -62,7 +62,7 @@ def require_deterministic(machine: type[Machine]) -> None:
     Check the source of the methods of a machine and its parts. Functions that they call aren't checked.
 
     :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
-        changes the state. Only one server carries it out, so its state would differ from the others'.
+        changes the state. Only one server runs a query, so that server's state would differ from the others'.
     """
     for each in _machines_in(machine):
         for mistake in _mistakes(each):
@@ -75,7 +75,7 @@ def warnings_about(machine: type[Machine], classes: Sequence[type]) -> list[str]
 
     A server only warns, because the class may already have data.
 
-    :param classes: those in the machine's annotations.
+    :param classes: the classes in the machine's annotations.
     """
     return [*dict.fromkeys(str(warning) for each in _machines_in(machine) for warning in _warnings(each, classes))]
 

@@ -1,8 +1,9 @@
 """
 Finds new fields whose default differs between servers, such as `default_factory=uuid4`.
 
-Each server gives a new field to the old records and the old calls by itself. So each would invent another id for one
-record. Once all records have the field, its default matters only to the code that makes a record.
+Each server fills in a new field of old records and old calls by itself. With such a default, each would invent a
+different id for the same record. Once all records have the field, its default matters only to the code that makes a
+record.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, types_in
 
 TRIALS = 8
-"""A default is computed so often, to see whether it stays the same."""
+"""A default is computed this many times, to see whether it stays the same."""
 
 
 def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
@@ -96,8 +97,8 @@ def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type
 
 
 def why_varying(kind: type, name: str) -> str:
-    """Return why a field gets other values on other servers if the data lacks it. Empty if nothing suggests that."""
-    # A date or an id of the process stays the same from one trial to the next, so the source counts, too.
+    """Return why servers would fill in a missing field with different values. Empty if nothing suggests that."""
+    # Trials can't find a date or a process id, which is the same in each trial. So check the source, too.
     for used in _outside_names(kind, name, {kind}):
         return f"its value comes from {used}"
     about = record_of(kind)
@@ -134,7 +135,7 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
 
 
 def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
-    """Yield what the statements that set a field use of the outside world. `seen` has the classes on the way here."""
+    """Yield the clocks, random sources and the like that are used to set a field. `seen` has the enclosing classes."""
     for base in kind.__mro__:
         if name not in inspect.get_annotations(base) and "__post_init__" not in vars(base):
             continue

@@ -29,7 +29,7 @@ def surprises(machine: Any) -> list[str]:
 
 
 def _changed_values(machine: Any) -> Iterator[str]:
-    """An initial value is encoded, and decoded as its annotation says. It comes from the class, or from `__init__`."""
+    """Warn of initial values, from the class or from `__init__`, that change when they are decoded as annotated."""
     made = parts_in(make(machine))
     for path, part in layout_of(machine).parts.items():
         if part.machine.__module__.startswith(OWN_PARTS):
@@ -47,7 +47,7 @@ def _change(value: object, codec: Codec) -> str:
     try:
         before, after = [value], [codec.decode_exactly(codec.encode_exactly(value))]
     except (TypeError, ValueError):
-        # The start reports that.
+        # The server refuses such a value when it starts, so it needs no warning.
         return ""
     while before:
         for old, new in zip(before, after, strict=False):
@@ -77,7 +77,11 @@ def _advice(old: object) -> str:
 
 
 def _inexact_steps(machine: Any) -> Iterator[str]:
-    """msgspec divides floats. The servers decode each call with it, so a kinder check would change old entries."""
+    """
+    Warn of a limit such as `multiple_of=0.01`, which refuses most multiples because msgspec divides floats.
+
+    The servers decode each call with that check. So a more tolerant one would change the results of old entries.
+    """
     for part in layout_of(machine).parts.values():
         places = dict(part.attributes)
         for name, method in part.methods.items():
@@ -98,7 +102,7 @@ def _hints(method: Any) -> dict[str, Any]:
 
 
 def _ignored_checks(machine: Any) -> Iterator[str]:
-    """msgspec makes the values, so pydantic never sees them."""
+    """Warn of pydantic's validators and limits. They never run, since msgspec makes the values."""
     for kind in types_of(machine):
         yield from _ignored_limits(kind)
         for part in parts_of(kind):

@@ -1,18 +1,18 @@
 """
 A digest of a typed machine's attributes, for the comparison of replicas.
 
-Values that Python calls equal have the same digest, in every process and on every version of Python. So the order of
-a set or a dict doesn't count, 1 equals 1.0, and it doesn't matter which objects are shared. Of a record, only the name
-of its class and its fields count: a query may have cached something else in it. Snapshots keep more than that, so
-their bytes won't do. The digest is stricter than `==` in a few cases: `True` differs from 1, a `Decimal` from an equal
-float, and fields with `compare=False` count.
+Values that Python calls equal have the same digest, in every process and on every version of Python. So the order of a
+set or a dict doesn't count, 1 equals 1.0, and it doesn't matter which objects are shared. Of a record, only the name of
+its class and its fields count: a query may have cached something else in it. Snapshots keep all these differences, so
+their bytes can't be compared instead. The digest is stricter than `==` in a few cases: `True` differs from 1, a
+`Decimal` from an equal float, and fields with `compare=False` count.
 
 **Trees.** The digest of a container is made of those of its items. It is remembered, so a shared container is visited
 once. Nothing here is recursive, and no step takes long without a call of `progress`.
 
-**Cycles.** `==` never ends on a cycle. Two values count as equal if it would never find a difference, however far it
-followed the references. So the containers that lead to a cycle are collected as a graph, and the nodes that can't be
-told apart are merged. What is left is the same for all equal values.
+**Cycles.** `==` never ends on a cycle. Two such values count as equal if `==` would never find a difference, however
+far it followed the references. To decide that, the containers that lead to a cycle are collected as a graph, and the
+nodes that can't be told apart are merged. The resulting graph is the same for all equal values.
 
 **Versions.** A later class may have more fields. `Fields` leaves out those that the active version lacks, and
 notes whether they hold anything.
@@ -55,10 +55,10 @@ _CONTAINERS = dict, set, frozenset, list, tuple, deque
 _SHORT_BYTES = 64
 _LONG_BYTES = 1000
 _BYTES_PER_VALUE = 200
-"""To hash this many bytes takes as long as to visit one value."""
+"""Hashing this many bytes takes as long as visiting one value."""
 _BATCH = 1024
 _FEW_ITEMS = 16
-"""To visit so many plain items again is cheaper than to remember a digest."""
+"""A container with up to this many plain items is visited again, since that is cheaper than remembering its digest."""
 
 _LIST, _SET, _DICT = b"l", b"s", b"d"
 _HOLE = b"\xc1"
@@ -88,7 +88,7 @@ class Fields:
 
     :param active: the schemas of the active versions, by the path of the part.
     :param own: those of this server's classes.
-    :ivar are_filled: whether a record has a further field, and a restore without that field might give another value.
+    :ivar are_filled: whether a record has a field that the active version lacks, and that may differ from its default.
     """
 
     def __init__(self, active: Mapping[str, Schema], own: Mapping[str, Schema]) -> None:
@@ -105,7 +105,7 @@ class Fields:
         """
         Return the attributes that count in a record of this class, in an order that all versions share.
 
-        :raises TypeError: this server has a later version, and the active one says nothing about the class.
+        :raises TypeError: this server has a later version, and the active version's schema doesn't list the class.
         """
         own = _fields_of(kind)
         # Several classes may have this name.
@@ -130,7 +130,7 @@ class Fields:
 
 
 def _has_default(record: Any, name: str) -> bool:
-    """Return whether a restore would surely give this new field the value that it has."""
+    """Return whether this new field surely has the value that it would get from a snapshot without the field."""
     kind: Any = type(record)
     if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
         return False
@@ -201,12 +201,13 @@ class _Walk:
         self._shape_of = functools.cache(functools.partial(_shape_of, fields))
 
     def digest(self, value: object) -> bytes | int:
-        """Return bytes that no other value has, or the number of a node if the value leads to a cycle."""
+        """Return the value's digest, or the number of a node if the value leads to a cycle."""
         progress, shape_of = self._progress, self._shape_of
-        known: dict[int, bytes | int] = {}  # By `id`. While a container is visited, it stands for its own number.
-        kept = []  # A property may return a new object, whose `id` must not be used again.
+        # Digests by `id`. A container that is still being visited has its `id` here instead.
+        known: dict[int, bytes | int] = {}
+        kept = []  # Keeps containers alive. A property may return a new object, whose `id` must not be reused.
         outer = []
-        # The container that is being visited, its remaining items, and the digests of the others.
+        # The container that is being visited, its remaining items, and the digests of the items so far.
         container, tag, is_flat, has_holes = None, _LIST, True, False
         items: Iterator[Any] = iter([value])
         found: list[Any] = []
@@ -255,7 +256,8 @@ class _Walk:
                 if type(item) is int:
                     edges.append((_encode(None if tag is _SET else index), item))
             elif index % 2 and type(key := found[index - 1]) is int:
-                # A key with a cycle has no digest that could be the place of its value. No `id` is negative.
+                # An edge is named by its key's digest, but a key with a cycle has none. So the pair becomes a node of
+                # its own. Its number is negative, unlike any `id`.
                 number = -1 - len(self.nodes)
                 self.nodes[number] = self._node(_LIST, [key, item])
                 edges.append((_HOLE, number))
@@ -269,7 +271,7 @@ _Shape = tuple[bytes, Callable[[Any], tuple[Iterable[Any], int]]]
 
 
 def _shape_of(fields: Fields, kind: type) -> _Shape | None:
-    """Return None if the values of this type have no parts."""
+    """Return how to visit the items or fields of a value of this type, or None if it has none."""
     if issubclass(kind, Enum):
         return None
     if _is_record(kind):
@@ -296,7 +298,7 @@ def _unordered(tag: bytes, items: Iterable[bytes], count: int, progress: Progres
     """Like `_joined`, but the order of the items doesn't count."""
     if count <= _BATCH:
         return _joined(tag, sorted(items))
-    # A sum has no order either. Unlike a long sort, it can show progress.
+    # A sum of hashes doesn't depend on the order either. Unlike a long sort, it can report progress.
     total = sum(map(int.from_bytes, map(blake2b.digest, map(blake2b, _counted(items, progress)))))
     return _joined(tag + b"+", [b"%x" % total])
 
@@ -378,7 +380,7 @@ def _of_time(value: dt.date | dt.time | dt.timedelta) -> bytes:
 
 
 def _of_ratio(value: Decimal | Fraction) -> bytes:
-    """A restore may turn the 0 that a command has assigned into Decimal(0)."""
+    """Give a whole number the digest of the equal `int`. A restore may turn a command's 0 into `Decimal(0)`."""
     if isinstance(value, Decimal) and (not value.is_finite() or abs(value.adjusted()) > 1000):
         return _encode(("decimal", str(value).upper()))
     numerator, denominator = value.as_integer_ratio()
@@ -442,7 +444,7 @@ def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
 
 
 def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[int]]:
-    """Return the nodes of each name that several have. Mostly there are few, since records have ids."""
+    """Return the nodes that share a name, by that name. Usually there are few, since records have ids."""
     first: dict[bytes, int] = {}
     groups: dict[bytes, set[int]] = defaultdict(set)
     for number, name in _counted(names.items(), progress):
@@ -455,7 +457,8 @@ def _split(group: set[int], pieces: dict[bytes, list[int]], progress: Progress) 
     """
     Leave only the largest piece in a group, and yield the others.
 
-    :param pieces: by what has changed for them. The rest of the group is a piece, too.
+    :param pieces: the nodes that refer to renamed nodes, grouped by a digest of those references. The rest of the group
+        is a piece, too.
     """
     largest = max(_counted(pieces, progress), key=lambda news: (len(pieces[news]), news))
     rest = len(group) - sum(map(len, pieces.values()))

@@ -1,8 +1,9 @@
 """
-The state of a typed machine as chunks, and back. What comes back is what went in, whatever the annotations say.
+Writes the state of a typed machine as chunks, and reads it back unchanged, whatever the annotations say.
 
-So a restarted server has the state of the others: the same types, the attributes of a dataclass that aren't fields,
-and one object where one object stood in two places. Equal states give equal bytes. Nothing here is recursive.
+A restarted server must have exactly the state of the others. So values keep their types, a dataclass keeps attributes
+that aren't fields, and an object that stood in two places is still one object. Equal states give equal bytes. Nothing
+here is recursive.
 
 **Columns.** Values of one type are written together, which lets C do the loops: the `name` of 4,096 jobs, then their
 `done`. A column is an array that begins with a code. The columns of its parts follow it:
@@ -65,7 +66,10 @@ CHUNK_BYTES = 1 << 20
 PIECE_BYTES = 64 << 10
 PIECE_ITEMS = 4096
 FIRST_ITEMS = 256
-"""A piece has about `PIECE_BYTES`, and at most `PIECE_ITEMS`. Nothing is known about the size of the first items."""
+"""
+A piece has about `PIECE_BYTES`, and at most `PIECE_ITEMS`. The first has `FIRST_ITEMS`, since their size isn't known
+yet.
+"""
 
 _LENGTH_BYTES = 8
 _PLAIN = {type(None), bool, int, float, str, bytes}
@@ -85,7 +89,7 @@ Column = tuple[list[Any], Sequence[list[Any]]]
 
 
 class Unwritable(ValueError):
-    """A value can't be written. The message goes on from "the attribute has"."""
+    """A value can't be written. The message completes a sentence that begins with "the attribute has"."""
 
 
 class NotStorable(Unwritable):
@@ -153,9 +157,9 @@ _OF_PLAIN = {kind.__name__: back for kind, (_, back) in _SCALARS.items()}
 
 def labels(kind: Any) -> list[str]:
     """
-    Return what an annotation says and the versions of a machine may change freely, such as the name of an enum.
+    Return the names and literals in an annotation that a later version may change, such as the name of an enum.
 
-    If one of these has gone when a snapshot is restored, the attribute is converted to its new type.
+    A snapshot stores these labels. If the reader's annotation lacks one, the attribute is converted to its new type.
     """
     found = set()
     for part in parts_of(kind):
@@ -309,7 +313,9 @@ class _Writer:
         return self._records(record_of(kind), name, values)
 
     def _shared(self, values: list[Any]) -> Column | None:
-        """Return a column if some of these mutable objects appear a second time. Else give them their numbers."""
+        """
+        Return a column if some of these mutable objects appear a second time. Otherwise, number them, and return None.
+        """
         known = self._numbers
         new = dict(zip(map(id, values), count(len(known))))
         if len(new) == len(values) and known.keys().isdisjoint(new):
@@ -344,7 +350,7 @@ class _Writer:
         raise NotStorable(factory, "give the defaultdict a class, such as list, or use dict.setdefault")
 
     def _records(self, about: Record, name: str, values: list[Any]) -> Column:
-        # Only slots may be unset without a trace in `__dict__`.
+        # `__dict__` shows which attributes an object has, but not which of its slots are unset.
         is_full = all(all(map(hasattr, values, repeat(slot))) for slot in about.slots)
         layouts: Iterable[tuple[str, ...]] = [()]
         if about.has_dict or not is_full:
@@ -354,7 +360,8 @@ class _Writer:
         names = {*about.names_in(values[0])} - about.cached
         keys = {field: key for key, field in about.fields.items() if field in names}
         others = sorted(names - keys.keys())
-        # Such as a lock. If `__post_init__` has made it, it can do so again.
+        # Leave out an attribute that can't be stored, such as a lock, if the class has a `__post_init__` that can make
+        # it again.
         lost = [each for each in others if about.has_post_init and not self._can_store(about.get(values, each))]
         if lost and len(values) > 1:
             cases = [tuple(self._can_store(about.get([value], each)) for each in lost) for value in values]
@@ -381,7 +388,11 @@ class _Writer:
         return True
 
     def _require_hashable(self, items: list[Any]) -> None:
-        """A frozenset hashes its items at once. An object that has appeared before may still lack its fields then."""
+        """
+        Refuse a frozenset with a mutable record that has appeared before.
+
+        A frozenset hashes its items when it is restored, and such a record may still lack its fields at that time.
+        """
         for kind in {*map(type, items)}:
             if family_of(kind) == RECORD and kind.__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
                 for item in items:
@@ -428,10 +439,10 @@ class Reader:
         self._data = bytearray()
         self._state: dict[str, Any] | None = None
         self._objects: list[Any] = []  # The mutable ones, by number.
-        self._mutables = 0  # How often one has appeared.
+        self._mutables = 0  # Counts the columns with mutable objects, to notice mutable keys.
         self._unfilled: deque[tuple[list[Any], list[int]]] = deque()
         self._may_lack_classes = False
-        # Both need the whole state.
+        # Work that must wait until the whole state is read.
         self._late_fills: list[tuple[Callable[..., None], Any, Any]] = []
         self._incomplete: list[Incomplete] = []
         self._steps = self._attributes()
@@ -467,7 +478,8 @@ class Reader:
             self._classes = self._image.classes[name]
             written, own = {*old_labels}, {*self._image.labels[name]}
             self._may_lack_classes = not written <= own
-            # A writer with a later class has only added to the type. To convert would lose what isn't a field.
+            # A writer with a later class has only added to the type. Don't convert then: that would lose the attributes
+            # that aren't fields.
             if self._may_lack_classes and (self._is_upgrade or not own <= written):
                 converted.append(name)
             [state[name]] = self._values(iter((yield)))
@@ -584,7 +596,7 @@ class Reader:
         for key in keys:
             values = yield
             name = about.fields.get(key, key)
-            # Else a server with a later version of the class has written a field that this one lacks.
+            # Skip a field that this class lacks. A server with a later version has written it.
             if key in about.fields or (key not in fields and (about.has_dict or name in about.slots)):
                 about.set(records, name, values)
                 kept.append(name)

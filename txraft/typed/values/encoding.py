@@ -54,7 +54,7 @@ class Codec:
 
     :ivar may_nest: whether the type allows values of any depth.
     :ivar is_plain: whether `encode_plain` gives the same bytes as the methods here, unless it raises an exception.
-    :ivar decode_plain: the same for decoding, with any type. Both spare a hot path the call of a method.
+    :ivar decode_plain: decodes plain msgpack, for any type. It and `encode_plain` save a method call on hot paths.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -193,9 +193,11 @@ _unpack = msgspec.msgpack.Decoder(ext_hook=_integer).decode
 
 def exact(kind: Any, keep_ints: bool = True) -> Any:
     """
-    Return a type like `kind`, for decoding values to what they were. msgspec alone changes them in two ways.
+    Return a variant of the type `kind` that decodes values to exactly what was encoded.
 
-    It runs `__post_init__` again, which would set fields with `init=False` to their first values, such as a balance of
+    msgspec alone changes values in two ways. It runs `__post_init__` again, which would reset fields with `init=False`
+    to their first values, such as a balance of 0. And it turns an `int` into a `float` if the annotation says `float`.
+    So a server would differ from the others after a restart.
     0. And it makes a `float` of an `int` in a `float`. So a server would differ from the others after a restart.
 
     Named tuples, typed dicts and numbers with a limit stay as they are.
@@ -216,7 +218,11 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
 
 
 def _first_values(kind: Any) -> list[str]:
-    """Return the names of the fields whose first values come from `__post_init__`. All data have these fields."""
+    """
+    Return the fields that have `init=False` and no default.
+
+    `__post_init__` sets them, and all stored records have them.
+    """
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     return [each.name for each in fields if not each.init and each.default is each.default_factory]
 
@@ -240,7 +246,7 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
         if dataclasses.is_dataclass(kind):
             body["__slots__"] = ()
         _exact_subclasses[key] = type(kind)(kind.__name__, (kind,), body)
-        # Only now, as a class may contain itself.
+        # Set the annotations after caching the subclass, since a class may contain itself.
         fields = typing.get_type_hints(kind, include_extras=True)
         _exact_subclasses[key].__annotations__ = {
             name: exact(each, keep_ints)
@@ -255,7 +261,7 @@ _exact_subclasses: dict[tuple[Any, bool], Any] = {}
 
 def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
     """Return whether an encoded value is nested in more than `depth` levels."""
-    # Most values are too short for that, or have too few arrays and maps.
+    # Most values are too short to be that deep, or have too few arrays and maps.
     if len(data) <= depth or len(data) - len(data.translate(None, _NESTING)) <= depth:
         return False
     try:
@@ -277,15 +283,15 @@ def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
 
 def change_in(whole: object, decoded: object) -> str:
     """
-    Return what differs between a value and what was decoded from it, for an error. Empty if it is the same.
+    Describe how a value has changed by being encoded and decoded, for an error message. Empty if it hasn't.
 
-    Such as an object of a class in a `list`, which is a dict afterwards, or a `Counter` in a `dict[str, int]`. An `int`
-    may become a `float`, as `exact` can't prevent that everywhere. Sets aren't searched.
+    For example, a dataclass in an untyped `list` becomes a dict, and so does a `Counter` in a `dict[str, int]`. An
+    `int` may become a `float`, since `exact` can't prevent that everywhere. Sets aren't searched.
     """
     before, after = [whole], [decoded]
     while before:
         types = [*map(type, before)]
-        # Mostly equal, and this comparison is fast.
+        # Usually all types are equal, and comparing the whole lists is fast.
         if types != [*map(type, after)]:
             for value, old, new in zip(before, types, map(type, after), strict=False):
                 if old is not new and (old, new) != (int, float):

@@ -1,8 +1,8 @@
 """
-The user's classes in a state: how a snapshot names them, and how it takes their objects apart and makes them again.
+How a snapshot names the user's classes, takes their objects apart, and rebuilds them.
 
 A snapshot can only name dataclasses, structs, named tuples and enums that the machine declares or that its modules
-have. So restoring one imports nothing, and calls no function that the snapshot chooses.
+have. So restoring a snapshot imports nothing, and calls no function that the snapshot chooses.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class Classes:
     """
     The classes whose objects an attribute can have in a snapshot.
 
-    :param declared: those in the machine's annotations, the attribute's own first. Of equal names, the first wins.
+    :param declared: the classes in the machine's annotations, beginning with the attribute's own. If several have the
+        same name, the first one gets the plain name, and the next ones `Job#1` and so on.
     :param others: those of the other parts of the machine. They come last, so a new part changes no name.
     """
 
@@ -134,7 +135,8 @@ class Record:
     def make(self, count: int) -> list[Any]:
         """Return objects without attributes. Structs have placeholders: `set` or `unset` each field."""
         if not issubclass(self.kind, msgspec.Struct):
-            # Objects share the names of their attributes only if the first object of the class has had them.
+            # To save memory, Python shares attribute names among a class's objects, but only those that the first
+            # object had.
             first = [object.__new__(self.kind)]
             for name in self.fields.values():
                 self.set(first, name, [None])
@@ -147,7 +149,7 @@ class Record:
         kind = self.kind
         if self.has_post_init:
             kind = type(kind)(kind.__name__, (kind,), {"__post_init__": lambda _: None})
-        # With lists, so that the garbage collector looks at the copies.
+        # The placeholders are lists, so that the garbage collector tracks the copies.
         struct = kind(**{name: [] for name in self.fields.values()})
         vars(object)["__class__"].__set__(struct, self.kind)
         return struct
@@ -195,7 +197,8 @@ class Record:
         """Let `__post_init__` add what the snapshot lacks. The attributes `kept` stay the same objects."""
         for record in records:
             values = [self.get([record], name)[0] for name in kept]
-            # It may refuse values that commands have assigned since. The other servers have them, too.
+            # `__post_init__` may refuse values that commands have assigned later. The other servers have these values,
+            # too, so keep them.
             with contextlib.suppress(Exception):
                 record.__post_init__()
             for name, value in zip(kept, values, strict=True):
@@ -212,7 +215,8 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
     """
     Let `__post_init__` add what the snapshot lacks, and undo all that it changes in what the snapshot had.
 
-    It ran when the object was made. A second `self.customer.orders += 1` would count on this server alone.
+    `__post_init__` has already run once, when the object was made. If it has `self.customer.orders += 1`, a second run
+    would count the order again, on this server alone.
     """
     kept = {id(record): names for _, records, names in incomplete for record in records}
     attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
