@@ -3,12 +3,13 @@ Job queues. `state` is replicated, and `working` is the client's side.
 
 To save a round trip, a worker may get a job before its loop asks for it: with the answer to a finish, or in a batch
 (`prefetching`). The servers can't know whether such a job has begun. So a job's last attempt is never prefetched, and
-an expired lease uses an attempt. Only the first batch that a job is lost in uses none, and the job then runs alone. The
-payloads of a batch travel by query, so the state never depends on their encoded size.
+an expired lease uses an attempt. There is one exception: the first time that a job's lease expires in a batch, the
+attempt doesn't count, and the job then runs alone. A worker reads the payloads of a batch with a query, so the state
+never depends on their encoded size.
 
-Idle workers have no leases, which would cost entries all day. A queue without jobs holds a roll call instead. For the
-same reason, `put` starts no job for an idle worker, which may be dead: a short lease would repeat jobs, and a whole one
-would delay them.
+Idle workers have no leases, since renewing them would write entries all day. Instead, a queue without jobs holds a
+*roll call*: it asks its workers to claim, and is forgotten if none does. An idle worker may be dead, so `put` starts no
+job for it. With a short lease, such a job could run twice, and with a full lease it could be delayed.
 """
 
 from txraft.compat.moved import also_has_names_of

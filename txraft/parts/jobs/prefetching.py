@@ -1,9 +1,9 @@
 """
 `Batch`: the jobs that a worker's loop has claimed ahead, and those that it has done but not yet reported.
 
-A loop without `batch` has a batch of one job. The servers know a loop by a name, under which it has its jobs. If a
-batch takes too long, the keeper's thread reports what is done, and gives back what hasn't begun. The loop then takes a
-new name. Otherwise that command could arrive late, and hit the next batch.
+A loop without `batch` has a batch of one job. The servers know a loop by a worker name, under which they record its
+jobs. If a batch takes too long, the keeper's thread reports the finished jobs, and gives back those that haven't begun.
+The loop then takes a new name. Otherwise, that command could arrive late, and give back the jobs of the next batch.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Done = tuple[tuple[int, int], ...]
 
 class Batch(Generic[T]):
     """
-    What one loop has at the servers. The loop and the keeper's thread share it.
+    The jobs that the servers have given to one loop. The loop and the keeper's thread share this object.
 
     :ivar name: the loop's name at the servers.
     """
@@ -45,11 +45,11 @@ class Batch(Generic[T]):
         self._current: int | None = None  # The id of the job that the program has.
         self._is_single = True  # Whether the servers have only one job under the name.
         self._done: list[tuple[int, int]] = []
-        self._reported: Done = ()  # What the keeper has sent, until an answer confirms it.
-        self._is_reported_once = True  # False: the loop has sent them, too. So one of the two is refused.
+        self._reported: Done = ()  # The finished jobs that the keeper has reported, until an answer confirms that.
+        self._is_reported_once = True  # False: the loop has reported the same jobs, so one report will be refused.
         self._old_name: str | None = None  # The servers may still have jobs under it.
         self._timer: leases.Timer | None = None
-        self._round: object = None  # Identifies the timer that counts. None: there is nothing to give back.
+        self._round: object = None  # Identifies the current timer. None: there is nothing to give back.
         self._is_closed = False
 
     @property
@@ -63,7 +63,7 @@ class Batch(Generic[T]):
         """
         Keep jobs for the next steps of the loop, but not for longer than `patience_s`.
 
-        :param current: a further one, which the program gets now.
+        :param current: the job that the program gets now. It isn't among `waiting`.
         :param held: how many jobs the servers have under the name. Some may not have been delivered.
         """
         with self._lock:
@@ -110,11 +110,12 @@ class Batch(Generic[T]):
         return (self._jobs.finish, *done[0]) if done else None
 
     def confirm(self, refused: Iterable[int] = ()) -> None:
-        """The servers have got `done`, and have refused the jobs with these ids."""
+        """Note that the servers have got `done`, and have refused the jobs with these ids."""
         with self._lock:
             done, self._done, self._reported = self._done, [], ()
         if refused:
-            # The others may have been refused because the keeper's report came first.
+            # Don't warn of jobs that the keeper has reported, too. They may have been refused only because its report
+            # came first.
             warn_of({*refused} & {job_id for job_id, _ in done})
 
     def goodbyes(self) -> list[Call]:
@@ -126,7 +127,7 @@ class Batch(Generic[T]):
         return leaving if finishing is None else [finishing, *leaving]
 
     def close(self) -> None:
-        """Let the keeper's thread repeat nothing any more."""
+        """Stop the keeper's thread from repeating a command that has failed."""
         self._is_closed = True
 
     def _disarm(self) -> None:
@@ -142,7 +143,7 @@ class Batch(Generic[T]):
         """
         Report what is done, and give back all but the current job. Don't wait, but return the command, if there is one.
 
-        :param of_round: do nothing if the timer with this mark no longer counts.
+        :param of_round: identifies the timer that calls this. If that timer was replaced or cancelled, do nothing.
         """
         new_name = _new_name()
         with self._lock:

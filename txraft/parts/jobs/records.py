@@ -1,7 +1,8 @@
 """
 The records of `Jobs`: those that its methods return, and those of its state.
 
-They are a format: users' methods may have them as parameters, and servers of 0.3 share their snapshots.
+These classes are a stored format, so their fields can't change. Users' methods may have them as parameters, and servers
+of release 0.3 read them in snapshots.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class JobInfo:
 
     :ivar payload: its first 500 characters, as text.
     :ivar attempt: how many of its `attempts` have begun.
-    :ivar due: if it waits, when it is due, from the time of the last entry. Negative: it is overdue.
+    :ivar due: if it waits, the time from the last entry until it is due. Negative: it is overdue.
     :ivar worker: if it runs, the worker's name.
     :ivar error: if it has failed, the error of its last attempt. `time` is the end of that attempt.
     """
@@ -74,9 +75,9 @@ class QueueInfo:
     """
     The numbers of jobs in a queue.
 
-    :ivar waiting: all that wait, for a worker or for their time.
-    :ivar ready: those of them that wait only for a worker. The count stops at 1,000.
-    :ivar due: when the first waiting job is due, from the time of the last entry. Negative: it is overdue.
+    :ivar waiting: all waiting jobs, whether they are due or delayed.
+    :ivar ready: the waiting jobs that are due, and only need a worker. The count stops at 1,000.
+    :ivar due: the time from the last entry until the first waiting job is due. Negative: it is overdue.
     """
 
     name: str
@@ -116,7 +117,9 @@ class _Job(Generic[T]):
 
 @dataclass(slots=True)
 class _Run:
-    """The lease of a running job. It outlasts a job that a command has completed, until the worker is done, too."""
+    """
+    The lease of a running job. After `Jobs.complete`, the job is gone, but its lease stays until the worker is done.
+    """
 
     worker: str
     token: int

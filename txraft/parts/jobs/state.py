@@ -4,14 +4,16 @@
 A job waits, runs or has failed. A finished job is forgotten.
 
 Each queue has one heap of its waiting jobs, by due time. So nothing moves when jobs become due, however many they are.
-A timer for the first job only makes the leader append an entry, at which the workers' watches see the new time.
+Only the first job has a timer. It makes the leader append an entry, so that the workers' watches see the new time.
 
-A cancelled job stays in that heap until it comes first, or until the heap is rebuilt: to find it would take too long.
+A cancelled job stays in that heap until it comes first, or until the heap is rebuilt. Searching the heap for it would
+take too long.
 
-A put wakes the watches of all idle workers, but only one should answer with a write. So a queue lists its idle workers,
-the most recent first, and `turn` tells each how many are ahead. The list needs no leases: a dead worker only delays the
-next one a little, and sinks as the others come back. A queue without jobs holds a roll call from time to time: `turn`
-answers as if one job were due. If no worker claims then, the queue ends.
+A put wakes the watches of all idle workers, but only one of them should claim, since each claim is a write. So a queue
+lists its idle workers, the most recent first, and `turn` tells each how many are ahead of it. The list needs no leases:
+a dead worker only delays the next one a little, and moves down as the others become idle again. A queue without jobs
+holds a roll call from time to time: `turn` answers as if one job were due. If no worker claims then, the queue is
+forgotten.
 
 A job is prefetched if the worker's loop gets it before it asks: with a finish, or in a batch. The servers can't know
 whether such a job has begun. So a last attempt is never prefetched, and a lease that expires uses an attempt. The one
@@ -21,11 +23,15 @@ lease and token, also in a batch.
 Revision 2 made that exception for each prefetched job, also in its last attempt. Its `put` also started jobs for idle
 workers, with a short lease. That code stays, for its entries and for a cluster that still has a server of 0.4.
 
-The `records` can't change. So what revision 2 adds is in attributes of its own. They stay empty while revision 1 is
-active. See `txraft.typed.model.revisions`, also for the names with two underscores. A subclass may override a public
-method, so each keeps its callers. If it overrides how jobs are claimed, each job goes through that method.
+The classes in `records` are a stored format, and can't change. So what revision 2 adds is in attributes of its own,
+which stay empty while revision 1 is active. `txraft.typed.model.revisions` explains revisions, and the names with two
+underscores.
 
-Each change in place is recorded first, since a machine with a `Database` rolls back a command that raises.
+A subclass may override a public method, so code that calls such a method must keep calling it. If a subclass overrides
+how jobs are claimed, each job goes through its method.
+
+Each change of a container or a record is first recorded for undoing, since a machine with a `Database` rolls back a
+command that raises.
 """
 
 from __future__ import annotations
@@ -84,7 +90,9 @@ MAX_READY = 1000
 
 QUIET = timedelta(seconds=50)
 ROLL_CALL = timedelta(seconds=10)
-"""After a queue has had neither a job nor a claim for `QUIET`, its workers have so long to show that they are alive."""
+"""
+A roll call begins when a queue has had neither a job nor a claim for `QUIET`. Its workers have this long to claim.
+"""
 
 MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
@@ -93,9 +101,9 @@ FIRST_LEASE = timedelta(seconds=10)
 """In revision 2, the lease of a job that `put` starts."""
 
 CANCELLED_SHARE = 8
-"""A heap is rebuilt when more than one in so many of its jobs are cancelled."""
+"""A heap is rebuilt when more than one in this many of its jobs are cancelled."""
 SMALL_INDEX = 1000
-"""Up to this size, a rollback also restores the order of a dict in which the order means nothing."""
+"""Up to this size, a rollback restores a dict's order even if nothing reads that order. See `Jobs.__remove`."""
 
 
 class Jobs(Machine, Generic[T]):
@@ -128,13 +136,14 @@ class Jobs(Machine, Generic[T]):
 
     # Since revision 2.
     __prefetched: set[int]  # Running jobs whose lease may expire without using an attempt.
-    __singles: set[int]  # Jobs that have lost such a lease. They join no further batch.
+    __singles: set[int]  # Jobs whose prefetched lease has expired once. They join no further batch.
     __cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
     __quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
     __has_roll_calls: bool  # False while there may be queues of revision 1 that lack their timer.
     __skipped_ids: int
     __batches: dict[str, list[int]]  # By worker: its jobs after the first one.
-    # The idle workers for which the `put` of revision 2 may start a job: the queue, until when, and the first lease.
+    # For revision 2: the idle workers for which `put` may start a job. Each has its queue, the time until which this
+    # holds, and the duration of the job's first lease.
     __watchers: dict[str, tuple[str, timedelta, timedelta]]
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
@@ -160,7 +169,7 @@ class Jobs(Machine, Generic[T]):
 
         :param delay: how long the job waits at least, in the cluster's elapsed time.
         :param key: if a job with this key waits or runs in the queue, add nothing and return the id of that job.
-        :param attempts: after so many failed attempts, the job has failed.
+        :param attempts: how often the job is tried before it has failed for good.
         :param backoff: the pause after the first failed attempt. With exponential back-off, it doubles after each
             further one, up to an hour.
         :raises QueueFull: the queue has `max_jobs` jobs. See `require_space`.
@@ -190,7 +199,7 @@ class Jobs(Machine, Generic[T]):
         """
         Forget a waiting job. Pass its id, or its key and its queue.
 
-        Return False, and change nothing, if no such job waits. It may run, have finished or have failed.
+        Return False, and change nothing, if no such job is waiting. The job may be running, or have finished or failed.
         """
         if (id is None) == (key is None):
             raise ValueError("pass either the id of a job, or its key, as in cancel(key='order 7')")
@@ -210,7 +219,7 @@ class Jobs(Machine, Generic[T]):
         """
         Check that `count` more jobs fit into a queue. In a command of yours, call this before you change anything.
 
-        :raises QueueFull: they don't.
+        :raises QueueFull: the queue would have more than `max_jobs` jobs.
         """
         require_number("count", count, 0, MAX_JOBS)
         size = self.__count_waiting(queue) + self._queues[queue].running if queue in self._queues else 0
@@ -222,7 +231,8 @@ class Jobs(Machine, Generic[T]):
         """
         Change the limits of all queues. Jobs above `max_jobs` stay.
 
-        Call this in a command of yours. Clients can't, since only you know whether your commands expect `QueueFull`.
+        Call this in a command of yours. Clients can't call it, since a lower limit could make your commands raise
+        `QueueFull` where they don't expect it.
 
         :param max_jobs: None: any number.
         :param max_failed: None: unchanged.
@@ -262,11 +272,11 @@ class Jobs(Machine, Generic[T]):
 
         The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
 
-        :param lease: how long a job stays with this worker after it has died.
-        :param batch: while jobs are short, claim and finish up to so many in one entry. That is much quicker, but a
-            worker that dies may have done so many without reporting them, and they run again.
+        :param lease: if this worker dies, its attempt ends within this time, so that another worker can get the job.
+        :param batch: while jobs are short, claim and finish up to this many in one entry. That is much quicker. But if
+            a worker dies, up to this many jobs may be done and not yet reported, and they run again.
         """
-        # Here, so that a server doesn't load the clients' side.
+        # Imported here, so that a server doesn't load the clients' code.
         from txraft.parts.jobs.working import Worker
 
         require_text("queue", queue, may_be_empty=True)
@@ -321,7 +331,7 @@ class Jobs(Machine, Generic[T]):
 
     def complete(self, id: int, token: int) -> T:
         """
-        In a command of yours, finish a job, and return its payload. So the rest of the command runs exactly once.
+        Finish a job from a command of yours, and return its payload. So the rest of that command runs exactly once.
 
             @command
             def paid(self, id: int, token: int) -> None:
@@ -346,8 +356,9 @@ class Jobs(Machine, Generic[T]):
         """
         Finish a job and claim the next one in a single entry. Return the results of `finish` and `claim`.
 
-        The new job is prefetched: the worker may die before it begins. So only `claim` starts a job's last attempt, and
-        this command returns None while such a job comes first.
+        The new job is prefetched: the worker may die before it begins the job. That must not use up a job's last
+        attempt. So if the next job has only one attempt left, this command returns None for it, and only `claim` starts
+        it.
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
@@ -374,12 +385,15 @@ class Jobs(Machine, Generic[T]):
         """
         Finish jobs, and claim up to `count`, including those that the worker still has. `work` does this for you.
 
-        Return the ids whose finish was refused, how many jobs the worker has, how many attempts the first one has in
-        all, that job, and `elapsed`. The job is None if there are several, which are prefetched.
+        Return five values: the ids whose finish was refused, the number of jobs that the worker has, the first job's
+        limit of attempts, that job, and `elapsed`. The job is None if the worker gets a batch of several prefetched
+        jobs.
 
         :param done: the id and the token of each job to finish.
-        :param is_watching: only counts in revision 2, where `put` may then start a job for the idle worker.
-        :param with_payload: False: return None for the job, so that no payload can spoil the answer. Ask `job_of` then.
+        :param is_watching: has an effect only in revision 2, where it lets `put` start a job for this worker while it
+            is idle.
+        :param with_payload: False: return None for the job, so that a bad payload can't make the answer fail. Then get
+            the job from `job_of`.
         """
         require_number("count", count, 1, MAX_BATCH)
         if self._txraft_revision < 2 or self.__has_own_claims():
@@ -411,8 +425,8 @@ class Jobs(Machine, Generic[T]):
 
         There are up to `count` jobs, each with its limit of attempts.
 
-        The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. `claim` and
-        `job_of` give such a job when it comes first.
+        The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. When such a job
+        is the worker's first, `claim` and `job_of` return it.
         """
         require_number("count", count, 1, MAX_BATCH)
         found, ends, left = [], [], MAX_DELIVERY_BYTES
@@ -455,7 +469,7 @@ class Jobs(Machine, Generic[T]):
     @command
     def leave(self, worker: str, queue: str = "", error: str | None = None) -> None:
         """
-        Forget a worker. Its jobs get their places back, and the attempts don't count.
+        Forget a worker. Its jobs return to their places in the queue, and their attempts don't count.
 
         :param error: let the attempt at its first job fail with this error instead.
         """
@@ -475,8 +489,8 @@ class Jobs(Machine, Generic[T]):
         """
         Tell an idle worker when to claim a job, so that not all workers claim at once. None means: keep waiting.
 
-        0 means that the worker should `claim` now. Otherwise, about so many other workers could take each due job
-        first, and this one should claim only if they don't.
+        0 means that the worker should `claim` now. A higher number says about how many idle workers are ahead of this
+        one for each due job. The worker should then wait a little, and claim only if the others haven't.
         """
         if worker in self._workers:
             # The answer to its claim was lost, or the `put` of revision 2 has started a job for it.
@@ -523,7 +537,8 @@ class Jobs(Machine, Generic[T]):
         """
         Return up to `limit` jobs, by id. For the next page, pass the last id as `after`.
 
-        This looks at the id of each job that fits, so it is for operators and tests.
+        The time grows with the number of matching jobs, whatever the limit is. So use this only for operations and
+        tests.
 
         :param queue: None: all queues.
         :param state: None: all states.
@@ -562,7 +577,8 @@ class Jobs(Machine, Generic[T]):
         """
         Forget a failed job. Return False if there is no such failed job.
 
-        :param force: also forget a job that waits or runs. Its worker goes on, but can't finish or complete it.
+        :param force: also forget a job that waits or runs. The worker of a running job goes on, but can't finish or
+            complete it.
         """
         state = self.__state_of(id)
         if state == "failed":
@@ -666,7 +682,9 @@ class Jobs(Machine, Generic[T]):
         return job_id in self._runs and self._runs[job_id].token == token
 
     def __has_own_claims(self) -> bool:
-        """Return whether a subclass decides who gets a job, such as to limit how many run. Nothing may bypass that."""
+        """
+        Return whether a subclass overrides claiming, such as to limit how many jobs run. Batches must not bypass that.
+        """
         own = type(self)
         return (own.claim, own.finish_and_claim, own.job_of) != (Jobs.claim, Jobs.finish_and_claim, Jobs.job_of)
 
@@ -689,7 +707,7 @@ class Jobs(Machine, Generic[T]):
         return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
 
     def __may_prefetch(self, job_id: int) -> bool:
-        """Return whether a job that waits or runs may be with a worker whose loop hasn't asked for it."""
+        """Return whether a waiting or running job may be prefetched. From revision 3 on, its last attempt may not."""
         if self._txraft_revision == 2:
             return job_id not in self.__singles
         job = self._jobs[job_id]
@@ -761,7 +779,7 @@ class Jobs(Machine, Generic[T]):
         self._tidy(job.queue)
 
     def __skip_cancelled(self, name: str, count: int) -> None:
-        """Let a waiting job come first in a heap that has `count` cancelled ones."""
+        """Pop cancelled jobs from the top of a queue's heap. `count` is how many cancelled jobs the whole heap has."""
         heap, undo = self._queues[name].waiting, self._txraft_undo
         while count and heap[0][1] not in self._jobs:
             undo.heappop(heap)
@@ -773,7 +791,7 @@ class Jobs(Machine, Generic[T]):
             self.__remove(self.__cancelled, name)
 
     def _start(self, name: str, worker: str, lease: timedelta) -> None:
-        """Let the first job of a queue run, as the only one of a worker."""
+        """Start the first job of a queue, as this worker's only job."""
         queue = self._queues[name]
         while worker in self._workers:
             self.__end_lease(self._workers[worker])
@@ -782,7 +800,7 @@ class Jobs(Machine, Generic[T]):
         self._txraft_undo.item(self._workers, worker)
         elapsed = self.elapsed
         self._workers[worker] = self.__begin_attempt(name, worker, elapsed + lease)
-        # As in `__finish`.
+        # Save the call in the usual case: while another job is due, the queue stays, and needs no timer.
         if not queue.waiting or queue.alarm is not None or queue.waiting[0][0] > elapsed:
             self._tidy(name)
 
@@ -799,14 +817,16 @@ class Jobs(Machine, Generic[T]):
             undo.call(timers.remove, self._ends, (end, job_id))
         queue.running += 1
         self._jobs[job_id].attempt += 1
-        # An assignment would be checked, which is slow.
+        # A plain assignment would go through `Machine.__setattr__`, which is slow.
         token = vars(self)["_last_token"] = self._last_token + 1
         self._runs[job_id] = _Run(worker, token, end)
         timers.add(self._ends, (end, job_id))
         return job_id
 
     def __start_for_watcher(self, job_id: int, name: str) -> None:
-        """In revision 2, start a new job if it comes first, and if the first idle worker waits for that."""
+        """
+        In revision 2, start a new job at once if it is first in its queue, and the first idle worker is a watcher.
+        """
         queue = self._queues[name]
         if not queue.idle or queue.waiting[0][1] != job_id or (worker := queue.idle[0]) not in self.__watchers:
             return
@@ -830,7 +850,8 @@ class Jobs(Machine, Generic[T]):
             added.append(self.__begin_attempt(name, worker, end))
         if added:
             changes.put(self, self.__batches, worker, self.__batches.get(worker, []) + added)
-            # Also the first job. It may be done, and not yet reported, when a later one kills the worker.
+            # The first job counts as prefetched, too. It may be done, and not yet reported, when a later one kills the
+            # worker.
             for job_id in held + added:
                 if job_id not in self.__prefetched:
                     self.__add(self.__prefetched, job_id)
@@ -839,7 +860,7 @@ class Jobs(Machine, Generic[T]):
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]
-        # Never shorter: the worker may rely on an earlier answer.
+        # Never shorten a lease: the worker may rely on an earlier answer.
         end = max(run.end, self.elapsed + lease)
         self.__set_timer(self._ends, job_id, run.end, end)
         self._txraft_undo.fields(run, "end")
@@ -894,7 +915,7 @@ class Jobs(Machine, Generic[T]):
         return [job_id for job_id, token in done if not self.finish(job_id, token)]
 
     def __give_back(self, job_id: int) -> None:
-        """End a lease. Its job gets its place back, and the attempt doesn't count."""
+        """End a lease. Its job returns to its place in the queue, and the attempt doesn't count."""
         self.__end_lease(job_id)
         if job_id in self._jobs:
             self.__take_out(job_id)
@@ -931,7 +952,8 @@ class Jobs(Machine, Generic[T]):
         undo.item(failures, job_id)
         failures[job_id] = error, self.now
         self.__drop_oldest(job.queue, len(failures) - self.max_failed)
-        # Last, since a hook may use this part. It gets a copy: the job may be retried.
+        # Call the hooks last, since they may use this part. Each gets a copy of the payload, because the job may be
+        # retried.
         call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
 
     def __retry(self, job_id: int, keeps_order: bool) -> bool:
@@ -947,7 +969,7 @@ class Jobs(Machine, Generic[T]):
         return True
 
     def __drop(self, job_id: int, keeps_order: bool) -> None:
-        """Forget a failed job. See `_retry` for `keeps_order`."""
+        """Forget a failed job. See `__retry` for `keeps_order`."""
         name = self.__forget(job_id).queue
         self.__remove(self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
@@ -957,7 +979,7 @@ class Jobs(Machine, Generic[T]):
         oldest = [*islice(failures, max(0, count))]
         if count <= 1 or type(self).drop is not Jobs.drop:
             return sum(map(self.drop, oldest))
-        # To undo them one by one would take the square of the time.
+        # Record the dict once. Recording each removal would take quadratic time.
         self._txraft_undo.content(failures)
         for each in oldest:
             self.__drop(each, keeps_order=False)
@@ -1030,7 +1052,9 @@ class Jobs(Machine, Generic[T]):
             self.__remove(self._queues, name, keeps_order=True)
 
     def __roll_call(self, name: str) -> timedelta | None:
-        """Return when the roll call of a queue without jobs begins or ends. None: it is over, and nobody has come."""
+        """
+        Return when the roll call of a queue without jobs begins or ends. None: it is over, and no worker has claimed.
+        """
         self._txraft_undo.item(self.__quiet, name)
         begin = self.__quiet.setdefault(name, self.elapsed) + QUIET
         if self.elapsed < begin + ROLL_CALL:
@@ -1065,8 +1089,9 @@ class Jobs(Machine, Generic[T]):
         """
         Remove an item of a dict.
 
-        :param keeps_order: whether a rollback must put it back in its place, which takes time in proportion to the
-            dict. None: only while that is quick, since nothing reads the order. All servers do the same.
+        :param keeps_order: whether a rollback must put the item back in its place, which takes time in proportion to
+            the dict's size. None: nothing reads the order, so restore it only in a small dict. All servers decide
+            alike.
         """
         if not self._txraft_undo.depth:
             del mapping[key]
@@ -1079,7 +1104,7 @@ class Jobs(Machine, Generic[T]):
 
 def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
     """
-    Let a method of your machine learn that a job has failed for good, in the entry in which it does.
+    Call a method of your machine when a job has failed for good. It runs in the same entry as the failure.
 
         @on_failed("charges")
         def give_up(self, job: Failed[int]) -> None:
@@ -1105,7 +1130,7 @@ def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:
 
 
 def _require_valid_claim(worker: str, lease: timedelta, queue: str) -> None:
-    # The usual case, without the calls.
+    # A fast path for valid arguments, which saves three function calls.
     is_typed = type(worker) is type(queue) is str and type(lease) is timedelta and MIN_LEASE <= lease <= MAX_DURATION
     if is_typed and worker and len(both := worker + queue) <= MAX_NAME and both.isascii():
         return

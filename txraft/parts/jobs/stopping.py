@@ -1,4 +1,4 @@
-"""Tells a job's own trouble from an order to stop. In asyncio, both may be a `CancelledError`."""
+"""Tells a job's own failure from a request to stop the worker. In asyncio, both may be a `CancelledError`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Cause(enum.Enum):
     """Why the body of `with job` has raised an exception. If there are several causes, the highest value counts."""
 
     TROUBLE = 0
-    """The job's own. The attempt fails, and the loop goes on."""
+    """The job itself has failed. The attempt fails, and the loop goes on."""
     EXIT = 1
     """The loop ends. The attempt fails, since the job may be the cause: it may call `sys.exit`, or exceed a timeout."""
     CANCELLED = 2
@@ -24,17 +24,18 @@ class Cause(enum.Enum):
 
 
 class Orders:
-    """Notices the orders to stop that one loop gets."""
+    """Notices when one loop is asked to stop, by Ctrl-C or by a cancellation."""
 
     def __init__(self, remote: Remote) -> None:
         self._is_twisted = not (remote.is_blocking or remote.is_asyncio)
-        # `asyncio.run` turns Ctrl-C into a cancellation. Only its runner knows, which has a method as the handler.
+        # `asyncio.run` turns Ctrl-C into a cancellation. Only its runner can tell the two apart. The signal's handler
+        # is a method of that runner.
         self._runner = getattr(getattr(signal.getsignal(signal.SIGINT), "func", None), "__self__", None)
         self.forget()
 
     def forget(self) -> None:
         """
-        Let only later orders count. The program may have caught the earlier ones.
+        Ignore the requests to stop that have come so far. The program may have caught them.
 
         Call this before an `await`. A cancellation that hasn't been delivered yet is raised there, and so isn't lost.
         """
@@ -64,7 +65,7 @@ class Orders:
         if isinstance(error, BaseExceptionGroup):
             return max(map(self.cause_of, error.exceptions), key=lambda cause: cause.value)
         gevent = sys.modules.get("gevent")
-        # The end of `with gevent.Timeout` has put its timer away, so that `with` was inside of the job.
+        # If the timeout has no timer any more, its `with` has ended. So that `with` was inside of the job.
         if gevent is not None and isinstance(error, gevent.Timeout) and error.timer is gevent.Timeout().timer:
             return Cause.TROUBLE
         return Cause.EXIT

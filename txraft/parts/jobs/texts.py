@@ -1,4 +1,4 @@
-"""Payloads and errors as short texts that can always be sent, whatever a command has put, and their sizes."""
+"""Shows any payload or error as a short text that can be encoded, and measures the size of a payload."""
 
 from __future__ import annotations
 

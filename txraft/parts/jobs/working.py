@@ -33,22 +33,22 @@ _Answer = tuple[list[int], int, int, Claimed[T] | None, timedelta]
 """What `Jobs.claim_next` returns."""
 
 TURN_S = 0.1
-"""How long an idle worker lets each one ahead of it take a due job."""
+"""How long an idle worker waits for each worker ahead of it to take a due job."""
 MAX_TURNS = 10
 PREFETCHED_S = 0.5
-"""How long a prefetched job may wait for the loop, and a finished one for its report. Then others should get them."""
+"""How long a prefetched job may wait to begin, and a finished one to be reported. Then the batch is given back."""
 SHORT = 0.2
-"""A batch should take this share of that time."""
+"""A batch is sized to take this share of `PREFETCHED_S`."""
 GROWTH = 4
-"""A loop asks for at most so many times the jobs that it has done since its last claim."""
+"""A loop asks for at most this many times as many jobs as it has done since its last claim."""
 CLOSED_S = 0.25
 """How often a blocking loop that waits for a job looks whether its client was closed."""
 OLD_VERSION_S = 1.0
 """How long a worker uses the commands of revision 1 before it tries the later ones again."""
 MAX_TIMEOUTS = 3
-"""If the cluster answers so many claims, but the payload never arrives in time, the attempt fails."""
+"""If the cluster answers this many claims, but the payload never arrives in time, the attempt fails."""
 OTHER_CLASS_S = 1.0
-"""A worker whose class has another payload type than the active one pauses so long after each claim."""
+"""How long a worker pauses after each claim while its class has another payload type than the active class."""
 
 _ONE_AT_A_TIME = "write `with job:` in the loop, and run several loops for several jobs at once"
 
@@ -196,10 +196,10 @@ class _Loop(Generic[T]):
         self._may_have_job = False  # Whether the servers may have a job of this loop.
         self._is_idle = False  # Whether the servers list this worker as idle.
         self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
-        # Up to this time, revision 1 of `Jobs` counts as active.
+        # Until this time, assume that revision 1 of `Jobs` is active, which lacks `claim_next`.
         self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
         self._timeouts = 0  # How often in a row a claim has worked, and its payload hasn't arrived.
-        self._goodbyes: list[Call] = []  # What the servers must still get.
+        self._goodbyes: list[Call] = []  # Commands that end leases, and that still have to be sent.
         self._interrupt: Callable[[], object] | None = None
         self._is_closed = False
         worker._loops.append(self)
@@ -255,7 +255,7 @@ class _Loop(Generic[T]):
             self._interrupt = None
 
     def _watch_client(self, interrupt: Callable[[], object]) -> None:
-        """End a wait when the program closes its client. The loop's own blocking client would go on."""
+        """End the wait for a job when the program closes its client. The loop's own blocking client would stay open."""
         if self._interrupt is not interrupt:
             return
         if self._worker._client.is_closed:
@@ -269,7 +269,8 @@ class _Loop(Generic[T]):
             try:
                 if self._is_idle and may_wait:
                     await self._wait_for_turn()
-                # A claim that reports jobs gets no last attempt, so it doesn't prove that no job is due.
+                # A claim that also finishes jobs never starts a last attempt. So if it gets no job, one may still be
+                # due.
                 is_report = bool(self._batch.done())
                 jobs = await self._claim()
                 if jobs and await self._is_fresh(jobs[0]):
@@ -296,7 +297,9 @@ class _Loop(Generic[T]):
                 return
 
     async def _read_batch(self, count: int) -> list[Job[T]]:
-        """Return the jobs of the last claim, which has renewed all their leases. A bad payload spoils them all."""
+        """
+        Return the jobs of the last claim, which has renewed all their leases. Return none if a payload can't be read.
+        """
         try:
             _, found, _ = await self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
         except Exception as error:
@@ -306,7 +309,11 @@ class _Loop(Generic[T]):
         return [Job(self, each, Lease(self._duration, self._asked), attempts) for each, attempts in found]
 
     async def _is_of_payloads(self, error: Exception, count: int) -> bool:
-        """Return whether the query fails again. An error that comes once is the program's, as from a signal."""
+        """
+        Return whether a payload has caused the error, so that the query fails again.
+
+        An error that comes only once is the program's own, such as one from a signal handler.
+        """
         if isinstance(error, UpgradePending | AnswerNotKept | CommandFailed | TypeError):
             return True
         if isinstance(error, TimeoutError) or not self._may_be_of_payload(error):
@@ -318,7 +325,11 @@ class _Loop(Generic[T]):
         return False
 
     async def _is_fresh(self, job: Job[T]) -> bool:
-        """Return whether enough of the lease is left to begin. A large payload would be as slow in each new claim."""
+        """
+        Return whether enough of the lease is left to begin the job. If too little is left, first try to renew it.
+
+        A new claim wouldn't help: a large payload would take as long to arrive again.
+        """
         if job._lease.until(FRESH) <= 0:
             asked = clock()
             if await self.remote.call(self._jobs.renew, job.id, job.token, self._duration):
@@ -399,7 +410,8 @@ class _Loop(Generic[T]):
         """
         Ask for this worker's job after an error. A query may have a larger result than a command.
 
-        :raises _Undeliverable: the payload is to blame. Nothing checks one that the owner's command puts.
+        :raises _Undeliverable: the payload is to blame. That can happen if the owner's command has put it, since only
+            clients check payloads.
         """
         try:
             claimed = await self.remote.call(self._jobs.job_of, self._batch.name)
@@ -415,7 +427,7 @@ class _Loop(Generic[T]):
                 return await self._read_job(error)
             raise
         if not isinstance(first, AnswerNotKept | CommandFailed | TypeError):
-            # It came only once, so it is the program's, such as that of a signal handler.
+            # The error came only once, so it is the program's own, such as one from a signal handler.
             raise first
         return claimed
 
@@ -437,7 +449,8 @@ class _Loop(Generic[T]):
         self._may_have_job, self._timeouts = False, 0
 
     def _hold(self, waiting: list[Job[T]], current: Job[T] | None = None) -> None:
-        # From the answer, or a slow cluster would get each batch back at once. But nobody renews these leases.
+        # The patience counts from the answer. Otherwise, a slow cluster would get each batch back at once. But nothing
+        # renews the leases of waiting jobs, so give them back when their renewal would be due.
         renewal_s = self._asked + RENEWED * self._duration.total_seconds() - clock()
         self._batch.hold(waiting, current, self._held, min(self._patience_s, renewal_s))
 
@@ -489,7 +502,8 @@ class _Loop(Generic[T]):
         """
         Repeat a command until the cluster answers, and return the answer. Return None if the worker was stopped.
 
-        :param while_open: does the same and more. It replaces the command while the loop may go on.
+        :param while_open: called instead of the command while the loop goes on. It has the command's effect, and also
+            prefetches jobs.
         """
         try:
             while True:
@@ -505,7 +519,7 @@ class _Loop(Generic[T]):
         except GeneratorExit:
             raise
         except BaseException:
-            # Such as Ctrl-C, or a closed client. The attempt is over, so it shouldn't be repeated.
+            # Such as Ctrl-C, or a closed client. Still try to report the attempt, or the job would run again.
             await self._say_goodbye((command, *arguments))
             raise
 
@@ -517,7 +531,9 @@ class _Loop(Generic[T]):
     # -- ending the loop
 
     def close(self) -> None:
-        """End this loop. One of the `leave` methods must follow, which takes back the jobs that haven't begun."""
+        """
+        End this loop. One of the `leave` methods must follow, which returns the jobs that haven't begun to the queue.
+        """
         self._is_closed = True
         self._worker._loops.remove(self)
         self._before_stop.pop(self._leave_before_stop)
@@ -533,14 +549,16 @@ class _Loop(Generic[T]):
             self._goodbyes += filter(None, [self._batch.give_back()])
 
     async def close_and_leave(self) -> None:
-        """End this loop, and tell the servers with the program's client, or else without it."""
+        """
+        End this loop, and tell the servers. Use the program's client, or a thread if that client fails or is closed.
+        """
         self.close()
         try:
             await self._leave(self.remote)
         except BaseException:
             self.leave_soon()
             raise
-        # As at the end of `asyncio.run`, which cancels what is left of the loop after the client has gone.
+        # This happens at the end of `asyncio.run`, which cancels the loop's task after the client was closed.
         if self.remote.is_closed:
             self.leave_soon()
         else:
@@ -555,7 +573,7 @@ class _Loop(Generic[T]):
                 leases.start_thread("worker", self.leave_blocking, is_daemon=not self._may_have_job)
 
     def leave_blocking(self) -> None:
-        """Tell the servers, and wait for that."""
+        """Send the remaining commands that end leases, and wait for their answers."""
         try:
             if self._goodbyes:
                 leases.with_blocking_client(self._worker._client, self._leave)
@@ -563,7 +581,7 @@ class _Loop(Generic[T]):
             _unfinished.pop(self, None)
 
     async def _leave(self, remote: Remote) -> None:
-        # In order, and none after a failure: `leave` before `finish` would let the job run again.
+        # Send them in order, and stop at a failure: `leave` before `finish` would let the job run again.
         with contextlib.suppress(Refusal):
             while self._goodbyes and not self._is_inherited:
                 goodbye = self._goodbyes[0]
@@ -571,12 +589,14 @@ class _Loop(Generic[T]):
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
     async def _leave_before_stop(self) -> None:
-        """End the batch before the program's own server stops. After `break`, the loop ends only later."""
+        """
+        End the batch before the program's embedded server stops. After `break`, the loop itself would end too late.
+        """
         if calls := self._last_words():
             await self._say_goodbye(*calls)
 
     def leave_at_exit(self) -> None:
-        """End the batch of a loop that nothing has ended."""
+        """At the program's exit, end the batch of a loop that is still open."""
         if not self._is_inherited and self._may_have_job:
             self._goodbyes += self._last_words()
             self.leave_blocking()
