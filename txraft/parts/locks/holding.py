@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from txraft.parts.locks.state import Locks
 
 MIN_CALL_S = 5.0
-"""How long the cluster may take to answer, however short the timeout is. That is about other holders."""
+"""The cluster gets at least this long to answer. A hold's `timeout` only limits the wait for other holders."""
 
 
 class Hold:
@@ -55,7 +55,7 @@ class Hold:
         self._lease = Lease(lease, -inf)
         self._is_over = False
         self._expect_no_news: Callable[[], object] = lambda: None
-        # In asyncio, it cancels the body.
+        # In asyncio, this timeout cancels the body of `async with` when the lock is lost.
         self._limit: asyncio.Timeout | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -141,7 +141,7 @@ class Hold:
                 await outage.endure(remote, error)
 
     async def _acquire(self, remote: Remote, asked: float, end: float) -> bool:
-        """Take the lock, or renew the place in its line. Return whether the body may begin."""
+        """Take the lock, or renew the place in its queue of waiters. Return whether the body may begin."""
         arguments = self._name, self._claim, self._duration, self._owner, self._count, asked < end
         token = await remote.within(None if end == inf else max(end - asked, MIN_CALL_S)).call(
             self._locks.acquire, *arguments
@@ -158,7 +158,7 @@ class Hold:
                 await remote.within(limit_s).wait(bool, self._locks.token, self._name, self._claim)
 
     def _keep(self) -> None:
-        """Have the lease renewed until the body ends, and tell the body if that fails."""
+        """Let the keeper renew the lease until the body ends, and tell the body if the lock is lost."""
         start, self._expect_no_news = leases.starter(), leases.expect_news()
 
         def tell() -> None:
@@ -172,7 +172,7 @@ class Hold:
             if self._on_lost is None or self._is_over:
                 return
             try:
-                # In a thread of its own, since it may take any time.
+                # Call `on_lost` in a thread of its own, since it may block.
                 start(f"lock {self._name}", self._on_lost)
             except RuntimeError:
                 # Thousands of locks may be lost at once, and the system limits the number of threads.

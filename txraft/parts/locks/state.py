@@ -30,7 +30,7 @@ MAX_RUNS = 1000
 MAX_UNFINISHED = 10
 """How many earlier runs of a name may still report their success. A run can outlast its period."""
 PLACE = timedelta(seconds=10)
-"""How long a place in the line lasts at most without renewal. So dead waiters are gone soon, whatever their leases."""
+"""How long a waiter keeps its place without renewal, at most. So a dead waiter is gone soon, even with a long lease."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,12 @@ class _Lock:
 
 @dataclass(slots=True)
 class _Turn:
-    """The last turn of `Locks.once`. `due` is when the next period begins. No claim: the turn was given back."""
+    """
+    The last call of `Locks.once` that has returned True for a name.
+
+    `due` is when the next period begins. An empty `claim` means that the run was given back, so another caller may have
+    it.
+    """
 
     claim: str
     time: datetime
@@ -155,13 +160,13 @@ class Locks(Machine):
         A thread renews the lease. If it can't, the lock is lost: `is_held` turns False, asyncio cancels the body, and
         the end of `with` raises `LockLost`.
 
-        :param lease: how long the lock stays taken after this program has died.
+        :param lease: if this program dies, the lock passes to the next waiter within this time.
         :param timeout: how long to wait before raising `LockTimeout`. None: for ever, also while the cluster is down.
         :param owner: a name for people and for `Locks.owner`. None: the host's name and the process id.
         :param count: how many may hold the lock at once. All callers must pass the same number.
         :param on_lost: called in another thread when the lock is lost.
         """
-        # Here, so that a server doesn't load the clients' side.
+        # Imported here, so that a server doesn't load the clients' code.
         from txraft.parts.leases import process_name
         from txraft.parts.locks.holding import Hold
 
@@ -181,8 +186,8 @@ class Locks(Machine):
         Take a lock and return its token, or join its queue of waiters and return None. `hold` does this for you.
 
         A place in the queue lasts for `lease`, and for 10 seconds at most. Call this again to keep the place. When
-        `token` shows that the lock has passed to you, call this once more to get the full lease. Until then, the lock
-        expires when your place would have.
+        `token` shows that the lock has passed to you, call this once more to get the full lease. Until you do, the lock
+        expires at the time when your place would have expired.
 
         :param claim: a random text that identifies the caller. The same claim keeps its place or its token.
         :param owner: a name for people. Two claims exclude each other even if they have the same owner.
@@ -252,13 +257,15 @@ class Locks(Machine):
         if last is not None:
             # The last caller may have had a longer period.
             due = max(due, min(last.due, last.time + period + period // 10))
-            # A repeated request must not take the turn that its caller has given back.
+            # A repeated request gets the same answer, and changes nothing. It must not take back a run that its caller
+            # has given back.
             if claim == (last.claim or self.__runs.get(name, ("",))[0]):
                 return True
         if last is None or self.now >= due - period // 10:
             changes.put(self, self._turns, name, _Turn(claim, self.now, due + period))
         elif not last.claim:
-            # The period keeps its end. Else a retry at noon would cost the next night its run.
+            # The run was given back. Its period keeps its end, or else a retry at noon would prevent the next night's
+            # run.
             changes.assign(self, last, "claim", claim)
         else:
             return False
@@ -271,7 +278,7 @@ class Locks(Machine):
         """
         Record how a run of `once` has ended. Return False if it is no longer the last run.
 
-        Of such a run, only a success is recorded, in `Run.succeeded`.
+        If a later run has begun, only a success of this one is recorded, in `Run.succeeded`.
 
         :param status: the exit status; 0 means success.
         :param give_back: let the next caller of this period run the task, as after a failure.
@@ -350,7 +357,7 @@ class Locks(Machine):
         ended = timers.due(self._ends, self.elapsed)
         for _, name, claim in ended:
             self._remove(name, claim)
-        # Only now, so that no lock goes to a waiter whose place has ended, too.
+        # Pass the locks on after all removals, so that none goes to a waiter whose place has expired, too.
         for name in dict.fromkeys(name for _, name, _ in ended):
             self._pass_on(name)
 
@@ -370,8 +377,9 @@ class Locks(Machine):
         """
         Skip the tokens that the cluster may have issued before a restore. See `txraft.typed.versions.token_floor`.
 
-        A holder in the backup may have lost its lock later. So its token ends, and its claim gets a new one. The lock
-        stays taken until the holder has learned of that and releases it, or until its lease ends.
+        A holder in the backup may have lost its lock after the backup was made. So its token becomes invalid, and its
+        claim gets a new one. The lock stays taken until the holder notices that and releases it, or until its lease
+        expires.
         """
         if self._last_token >= floor:
             return
@@ -383,7 +391,7 @@ class Locks(Machine):
             held.token = self._last_token
 
     def _forget_turns(self) -> None:
-        """Look at two turns for each one that is added, so that names of the past are forgotten without a timer."""
+        """Forget names of `once` whose period is over. Each call checks two names, so this needs no timer."""
         for name in [*islice(self._turns, 2)]:
             if (turn := changes.pop(self, self._turns, name)).due > self.now:
                 changes.put(self, self._turns, name, turn)
@@ -405,7 +413,7 @@ class Locks(Machine):
 
     def _extend(self, name: str, claim: str, lease: _Lease, duration: timedelta) -> None:
         changes.remove_timer(self, self._ends, (lease.end, name, claim))
-        # Never shorter: the caller may rely on an earlier answer.
+        # Never shorten a lease: the caller may rely on an earlier answer.
         changes.assign(self, lease, "end", max(lease.end, self.elapsed + duration))
         changes.add_timer(self, self._ends, (lease.end, name, claim))
 
