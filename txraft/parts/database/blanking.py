@@ -1,5 +1,5 @@
 """
-Blanks the bytes of an SQLite file that no row uses, since deleted content stays in them.
+Blanks the bytes of an SQLite file that no row uses, since they may still hold deleted data.
 
 These are free pages, the rest of each trunk of the free list, the rest of the last page of a long row, and the gap, the
 freeblocks and the fragments of each b-tree page. Nothing moves, and SQLite reads none of these bytes. So a blanked file
@@ -45,7 +45,11 @@ class Blanker:
         self._ends: dict[int, int] = {}  # Of trunks, and of the last pages of long rows: where the unused rest begins.
 
     def survey(self) -> Iterator[None]:
-        """Yield after each page that was read. That is one in a hundred, but all if a row is longer than a page."""
+        """
+        Find out what each page is for, and yield after each read.
+
+        This reads about one page in a hundred. If any row is longer than a page, it reads all of them.
+        """
         self._kinds[0] = _FREE
         if self._count >= _LOCK_PAGE:
             self._kinds[_LOCK_PAGE] = _FREE
@@ -213,7 +217,7 @@ def _blank_tree_page(page: bytes, header: int) -> bytes:
 def _fragments(
     page: bytes, kind: int, stop: int, starts: list[int], blocks: dict[int, int], left: int
 ) -> Iterator[tuple[int, int]]:
-    """Yield the gaps between cells and freeblocks, from `stop` on. The page only says that they have `left` bytes."""
+    """Yield the gaps between cells and freeblocks, from `stop` on. The page only has their total size, `left`."""
     for at in sorted(starts):
         if at > stop:
             yield stop, at
@@ -221,7 +225,8 @@ def _fragments(
             if not left:
                 return
         size = page[at]
-        # The middle cases are only quicker than the last: a short key, or a short row with a rowid below 2**21.
+        # The two middle cases are fast paths of the last one: for a short key, and for a short row with a rowid below
+        # 2**21.
         if at in blocks:
             stop = at + blocks[at]
         elif kind == _INDEX_LEAF and 2 < size < 0x80:

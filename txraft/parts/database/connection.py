@@ -1,11 +1,12 @@
 """
 One connection to SQLite, which runs only statements that do the same on every server.
 
-SQLite reaches files only through `_Files`, so no statement can open another one. Each statement is checked once, with a
-compilation of its own: SQLite's cache of statements would skip the authorizer.
+SQLite reaches files only through `_Files`, so no statement can open another one. Each statement is checked once. The
+check compiles it separately, since SQLite skips the authorizer for a cached statement.
 
-An error is either the statement's, which every server gets, or this server's. `_error` tells them apart. It knows the
-first kind, and takes all else for the second.
+There are two kinds of errors. A wrong statement fails on every server, so its error is the call's outcome. Any other
+error concerns only this server, which then stops. `_error` has a list of the first kind, and treats all other errors as
+the second.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ CACHE_KIB = 16 << 10
 MAX_STATEMENTS = 256
 STEPS = 4000
 READS = 128
-"""A statement shows progress after so many steps of SQLite's machine, and after so many pages from the file."""
+"""
+A running statement calls `Connection.is_late` after this many steps of SQLite, and after this many reads of the file.
+"""
 
 _ROWS = {"select", "values", "with", "insert", "replace", "update", "delete"}
 _SCHEMA = {"create", "alter", "drop"}
@@ -60,7 +63,12 @@ _REFUSED = {
     **dict.fromkeys(["sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"], "leave it out"),
 }
 _PRAGMAS = {f"pragma_{name}" for name in connect(":memory:").pragma("pragma_list")}
-"""Pragmas as tables. The authorizer doesn't hear of a table that a statement reads only for NATURAL JOIN or USING."""
+"""
+The pragmas that can be read as tables.
+
+`check` finds them in the text, since the authorizer isn't asked about a table that is read only for NATURAL JOIN or
+USING.
+"""
 _WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _numbers = itertools.count()
 
@@ -84,9 +92,9 @@ class Connection:
     :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
         write, SQLite rolls the whole transaction back.
     :ivar sql: the statement that runs, or the last one.
-    :ivar revision: that of the rules; see `txraft.typed.model.revisions`.
-    :param machine: the `Database`, which has `now`, `random` and the active revision. None: the first rules, which are
-        enough to make tables and to read them.
+    :ivar revision: the revision whose rules this connection follows; see `txraft.typed.model.revisions`.
+    :param machine: the `Database`, which has `now`, `random` and the active revision. None: use the rules of revision
+        1, which are enough to make tables and to read them.
     """
 
     def __init__(self, pages: Pages, machine: Any = None) -> None:
@@ -111,7 +119,11 @@ class Connection:
         self._define_functions()
 
     def _weakly(self, method: Callable[..., Any], *arguments: Any) -> Callable[..., Any]:
-        """Return a callback for apsw. The garbage collector can't see these, so they must not keep this object."""
+        """
+        Return a callback for apsw.
+
+        It holds this object weakly, since the garbage collector can't see a cycle through apsw.
+        """
         return functools.partial(method, weakref.proxy(self), *arguments)
 
     def _configure(self) -> None:
@@ -224,7 +236,8 @@ class Connection:
         for name in sorted(_PRAGMAS.intersection(lower(each.strip("'\"`[]")) for each in tokens)):
             raise self._invalid(f"{name} can differ between servers; read sqlite_schema")
         changes_schema = verb in self._schema_verbs
-        # Also if the statement is wrong: the next one needs `_prepare_dates`, or this server alone has other plans.
+        # Clear the cache even if this statement turns out to be wrong. The next statement must go through
+        # `_prepare_dates`, or this server alone would have other query plans.
         if changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
             self.checked.clear()
             self._respelled.clear()
@@ -267,7 +280,8 @@ class Connection:
         return found[0]
 
     def _authorize(self, action: int, first: str | None, second: str | None, database: str | None, _: object) -> int:
-        # Only `check` asks. SQLite carries out ALTER and DROP with functions and tables of its own.
+        # Authorize only during `check`. ALTER and DROP are exempt, since SQLite executes them with internal functions
+        # and tables.
         if self._verb in ("", "alter", "drop"):
             return apsw.SQLITE_OK
         why, name = "", lower(first or "")
@@ -287,7 +301,11 @@ class Connection:
     # -- errors
 
     def _error(self, error: Exception) -> Exception:
-        """Return a new exception. The traceback of apsw's has lines of C, which must not get into a result."""
+        """
+        Return the exception to raise for an error of apsw.
+
+        It is a new object, since apsw's traceback has lines of C code, which must not get into a result.
+        """
         if self._files.main.trouble is not None:
             return self._files.main.trouble
         if self._files.is_in_memory and _is_out_of_memory(error):
@@ -295,7 +313,8 @@ class Connection:
         if isinstance(error, apsw.ConstraintError):
             return ConstraintError(str(error))
         if isinstance(error, apsw.FullError):
-            # A full disk comes as `DatabaseFailed`. Even a row that OR IGNORE skips raises the counter.
+            # This isn't a full disk, which comes as `DatabaseFailed`: AUTOINCREMENT has run out of ids. Even a row that
+            # OR IGNORE skips uses an id.
             return ConstraintError(
                 f"AUTOINCREMENT has no id left; pass an id, or replace the table in a migration, in `{shown(self.sql)}`"
             )
@@ -319,7 +338,8 @@ class Connection:
     def _failure(self, error: Exception) -> DatabaseFailed:
         if isinstance(error, DatabaseFailed):
             return error
-        # Pages have checksums, so the disk isn't to blame. But the C library may be, and that is this host's alone.
+        # Pages have checksums, so the disk isn't to blame. The cause may be an index that this host's SQLite or C
+        # library computes differently.
         advice = _STALE if isinstance(error, apsw.CorruptError) else ""
         return self._files.main.trouble or failure(
             self.pages.file.directory, f"{type(error).__name__}: {error}", advice
@@ -328,7 +348,9 @@ class Connection:
     # -- functions
 
     def _define_functions(self) -> None:
-        """Replace functions. Unlike a check of the text, this also covers defaults, triggers and views."""
+        """
+        Replace the SQL functions that could differ between servers. This also covers defaults, triggers and views.
+        """
         define: Any = self.raw.create_scalar_function
         define("random", self._weakly(Connection._random), 0)
         define("randomblob", self._weakly(Connection._random_blob), 1)
@@ -339,14 +361,19 @@ class Connection:
         for name in _REFUSED:
             define(name, functools.partial(_refuse, name))
         if self.revision >= 3:
-            # The usual calls don't rely on our reading of the text.
+            # Replace the calls with up to four modifiers in advance, so that these don't depend on `dates.calls_in`
+            # finding them.
             for name, plain in dates.WITHOUT_MODIFIERS.items():
                 for modifiers in range(1, 5):
                     self._define_modified(name, plain + modifiers)
             self._read_schema()
 
     def _define_modified(self, name: str, count: int) -> None:
-        """One function for any number of arguments would also replace the calls without modifiers."""
+        """
+        Replace a date function for exactly `count` arguments.
+
+        A variadic one would also replace calls without modifiers.
+        """
         is_valid = name != "timediff" and count <= self.raw.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG)
         if is_valid and (name, count) not in self._modified:
             self._modified.add((name, count))
@@ -376,9 +403,11 @@ class Connection:
 
     def _define_now(self, is_constant: bool) -> None:
         """
-        SQLite computes a constant function once for a statement, and so also a call that has it as an argument.
+        Define CURRENT_TIMESTAMP, CURRENT_DATE and CURRENT_TIME, as constant functions or not.
 
-        But it would accept such a function in an index or a generated column. So none is constant in CREATE and ALTER.
+        SQLite computes a constant function only once for each statement, and also any call that has it as an argument.
+        But SQLite would accept a constant function in an index or a generated column. So in CREATE and ALTER, these
+        functions aren't constant.
         """
         if is_constant != self._is_now_constant:
             self._is_now_constant = is_constant
@@ -394,7 +423,7 @@ class Connection:
         return str(self._machine.now.astimezone(dt.UTC).strftime(pattern))
 
     def _random(self) -> int:
-        # Like SQLite's, it never gives the one number for which abs() fails.
+        # Like SQLite's `random()`, never return -2**63, for which `abs()` fails.
         return int(self._machine.random.randrange(1 - (1 << 63), 1 << 63))
 
     def _random_blob(self, length: Any) -> bytes:
@@ -415,7 +444,9 @@ class Connection:
 
 
 def _is_out_of_memory(error: BaseException | None) -> bool:
-    """An error in a callback may come as the context of SQLite's own."""
+    """
+    Return whether an error or its context is a lack of memory. SQLite's error may have a callback's as its context.
+    """
     if isinstance(error, MemoryError | apsw.NoMemError):
         return True
     return error is not None and _is_out_of_memory(error.__context__)

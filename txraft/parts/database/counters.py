@@ -17,7 +17,9 @@ class Counters:
 
     @contextlib.contextmanager
     def kept(self, connection: Connection) -> Iterator[None]:
-        """The body changes the schema. A table that gets the name of an earlier one counts on from there."""
+        """
+        Keep the counters while the body changes the schema. A table with an earlier table's name continues its ids.
+        """
         for name, count in _counts(connection).items():
             self._highest[lower(name)] = max(count, self._highest.get(lower(name), 0))
         yield

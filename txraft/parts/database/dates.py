@@ -1,12 +1,13 @@
 """
 SQL's date functions, with the cluster's clock and without the host's time zone.
 
-From revision 3 on, `'now'` is `self.now`. SQLite asks the connection's files for that time. It refuses `'now'` by
-itself in an index, a generated column and a CHECK, where the result must never change.
+From revision 3 on, `'now'` is `self.now`: SQLite asks the connection's virtual file system for the time. SQLite itself
+refuses `'now'` in a *fixed* place, where the result must never change: an index, a generated column or a CHECK.
 
-Only a modifier can ask for the time zone, so only calls with modifiers are replaced. A replacement isn't told where it
-is called. So it refuses `'now'` in a write if the call looks like one in such a place of the schema. A statement's own
-`'now'` is spelled in another way, which needs no such guess.
+Only a modifier, such as `'localtime'`, can ask for the host's time zone. So txraft replaces only the calls with
+modifiers. A replaced function can't know whether it is called from a fixed place. So during a write, it refuses `'now'`
+if its arguments match a call in a fixed place of the schema. A literal `'now'` in the statement itself is first
+rewritten to an equal expression, so that it can't match by mistake.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Call(NamedTuple):
     time_at: int
 
     def may_get(self, name: str, arguments: Sequence[object]) -> bool:
-        """Return whether this may be the call that a function has got."""
+        """Return whether a function that is called with these arguments may have been called from this place."""
         if (name, len(arguments)) != (self.name, len(self.texts)):
             return False
         return all(text in (None, value) for text, value in zip(self.texts, arguments, strict=True))
@@ -50,8 +51,8 @@ class Dates:
     """
     Computes the replaced functions for one connection.
 
-    :param vfs: the name of the files that tell the time.
-    :ivar has_read_clock: set this when they do.
+    :param vfs: the name of the virtual file system that tells SQLite the time.
+    :ivar has_read_clock: the connection sets this whenever SQLite asks for the time.
     """
 
     def __init__(self, vfs: str) -> None:

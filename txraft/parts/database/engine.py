@@ -35,7 +35,12 @@ def _load() -> Any:
 
 
 def _load_from_memory(library: str) -> Any:
-    """Only Linux can. The descriptor stays open, since the loader would take its next user for this library."""
+    """
+    Load a copy from a file in memory, which only Linux has.
+
+    The descriptor stays open. If its number were reused, the loader would mistake the next library at that path for
+    this one.
+    """
     return _load_copy(library, f"/proc/self/fd/{os.memfd_create('txraft-apsw')}")
 
 
@@ -62,7 +67,7 @@ else:
 _ARRAY_TYPES = {"int32": "i", "int64": "q", "double": "d"}
 
 _threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-"""Those that have opened a connection."""
+"""The threads that have opened a connection."""
 _forking, _opening = threading.RLock(), threading.RLock()
 
 
@@ -81,7 +86,9 @@ def connect(name: str, **options: Any) -> apsw.Connection:
 
 
 def own_parameter(value: object) -> object:
-    """Return this instance's equal of a `zeroblob`, `pyobject` or `carray` of the program's apsw. Else None."""
+    """
+    Convert a `zeroblob`, `pyobject` or `carray` of the program's apsw for this instance. None for any other value.
+    """
     theirs: Any = sys.modules.get("apsw")
     if isinstance(value, getattr(theirs, "zeroblob", ())):
         return apsw.zeroblob(theirs.zeroblob.length(value))
@@ -96,7 +103,7 @@ def own_parameter(value: object) -> object:
 
 
 def _rows_in(instance: Any, sql: str, parameter: object) -> list[Any]:
-    """Only the SQLite of its own instance can look into such a parameter."""
+    """Run a statement in the instance of apsw that has made the parameter, since no other instance can read it."""
     with contextlib.closing(instance.Connection(":memory:")) as connection:
         connection.row_trace = None
         return [*instance.Cursor(connection).execute(sql, (parameter,))]
@@ -105,10 +112,10 @@ def _rows_in(instance: Any, sql: str, parameter: object) -> list[Any]:
 @contextlib.contextmanager
 def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], None] | None]:
     """
-    Fork in the body. This yields what the child must test first, or None; see `Forker.run`.
+    Prepare for a fork in the body. Yield a function with which the child tests its locks, or None; see `Forker.run`.
 
     Another thread may use this instance, as for `load_backup`. It stops at its next `wait_for_fork`, where it holds no
-    global mutex. The first child may come too early for that, and then the next one gets through.
+    global mutex. If the fork comes before that, the child fails its test of the locks, and the server forks again.
 
     :param own: the connections that this thread uses.
     """
@@ -127,7 +134,7 @@ def wait_for_fork() -> None:
 
 
 def _unlock() -> None:
-    """The thread that holds a lock may be missing in a child."""
+    """Make new locks in a forked child. The thread that held the old ones doesn't exist there."""
     global _forking, _opening
     _forking, _opening = threading.RLock(), threading.RLock()
 

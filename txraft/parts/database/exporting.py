@@ -13,7 +13,7 @@ from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.typed.state_machine import has_database
 
 _FREE_PAGES = slice(36, 40)
-"""Their number, in the header of the file."""
+"""Where the file's header has the number of free pages."""
 _KEEPS_ROWIDS = (3, 35)
 """From this version of SQLite on, `VACUUM INTO` is known to keep all rowids, unlike `VACUUM`."""
 
@@ -58,7 +58,9 @@ def _pages_in(backup: str, directory: str) -> Pages:
 
 
 def _write(pages: Pages, path: str) -> bool:
-    """Blank the pages once more, since release 0.4 may have made the backup. Return whether some are free."""
+    """
+    Write the pages to a file, and return whether some are free. Blank them, since release 0.4 didn't in its backups.
+    """
     chunks = pages.chunks()
     next(chunks)
     with open(path, "wb") as file:

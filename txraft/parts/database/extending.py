@@ -1,8 +1,9 @@
 """
 The changes of a schema that need no migration.
 
-Each server makes them at the entry that activates their version. An entry can't be refused, so these are only the
-changes that no row can make fail. `plan` proves that without the rows, before a server starts with the new class.
+Each server makes these changes at the entry that activates their version. A committed entry must succeed, so only
+changes that can't fail on any existing row are allowed. `plan` proves that from the two schemas alone, before a server
+starts with the new class.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class _NeedsMigration(Exception):
 
 @functools.cache
 def plan(old: str, new: str) -> Plan:
-    """Return how the tables of one schema become those of another. Logs rely on the result, so it must never change."""
+    """Return how the tables of one schema become those of another. Replays rely on the result, so never change it."""
     if schema.declared(old) == schema.declared(new):
         return Plan((), ())
     with _empty(old) as before, _empty(new) as after:
@@ -60,7 +61,7 @@ def plan(old: str, new: str) -> Plan:
 
 
 def extend(connection: Connection, found: Plan) -> None:
-    """Run the statements of a plan, and close the connection afterwards. :raises DatabaseFailed:"""
+    """Run the statements of a plan, on a connection that the caller must then close. :raises DatabaseFailed:"""
     # An entry of an index may be longer than the longest row.
     connection.raw.limit(apsw.SQLITE_LIMIT_LENGTH, (1 << 31) - 1)
     # For a new column of a STRICT table, some versions of SQLite check all rows again. A CHECK may use the time.

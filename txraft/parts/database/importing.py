@@ -19,7 +19,7 @@ from txraft.parts.database.store import Store
 from txraft.parts.database.tokens import lower, quoted, words
 
 STEP_ROWS = 2000
-"""After so many rows, the import shows its progress, and looks at its size."""
+"""How many rows the import copies before it reports its progress, and checks the database's size."""
 
 _ROWID_NAMES = ("rowid", "_rowid_", "oid")
 

@@ -3,7 +3,8 @@ Finds indexes that no longer fit their rows.
 
 An index stores what an expression gave when the row was written. Another version of SQLite or of the C library may give
 another value, such as more digits for `1.0 / 3 || ''`. Then queries miss the row, and UNIQUE takes a duplicate. All
-servers have the same stale index, so no comparison finds it. Nothing records who computed an entry, so each is checked.
+servers have the same stale index, so no comparison finds it. Nothing records which version has computed an index entry,
+so all entries are checked.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from txraft.parts.database.connection import Connection, Interrupted
 from txraft.parts.database.tokens import quoted
 
 _EXPRESSION = -2
-"""The number of a column in `index_xinfo`."""
+"""The column number with which `PRAGMA index_xinfo` marks an expression."""
 _VIRTUAL = 2
-"""The value of `hidden` in `table_xinfo`."""
+"""The value of `hidden` with which `PRAGMA table_xinfo` marks a virtual column."""
 
 
 def computing_tables(connection: Connection) -> list[str]:

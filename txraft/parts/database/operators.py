@@ -1,8 +1,8 @@
 """
 What `raftctl sql` and the dashboard need. These names aren't public.
 
-The functions take a node's machine. Call them on the reactor's thread, once `RaftNode.read_many(())` has fired. So no
-request of a client can reach them.
+The functions take a node's machine. They aren't its queries, so no client's request can reach them. Call them on the
+reactor's thread, once `RaftNode.read_many(())` has fired.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ A forked child reads the database as it was at the fork, while the server goes o
 page is in the file. `Pages.freeze` copies that table. As long as the copy lives, a changed page goes to a new place.
 There is no write-ahead log, and so no checkpoint that could block the server.
 
-The table also has a checksum of each page. Damage of the file stops this server before it gets into a result or into a
-snapshot.
+The table also has a checksum of each page. So if the file is damaged, this server stops before wrong data gets into a
+result or into a snapshot.
 
 The file keeps deleted content until SQLite uses its place again. `Pages.chunks` leaves that out.
 """
@@ -31,7 +31,7 @@ from txraft.parts.database.blanking import PAGE_BYTES as PAGE_BYTES
 from txraft.parts.database.blanking import ZEROS, Blanker
 
 CHUNK_PAGES = 256
-"""A chunk of a snapshot has so many pages."""
+"""A chunk of a snapshot has this many pages."""
 
 MAX_MEMORY_BYTES = 64 << 20
 """Outside of a server, a larger snapshot is restored to a temporary file."""
@@ -45,7 +45,7 @@ _FIRST_DESCRIPTOR = 10
 _SLOW_CLOSE_BYTES = 16 << 20
 
 descriptors: set[int] = set()
-"""Those of all open `DiskFile` objects. A forked child must keep them, since the files have no names."""
+"""The descriptors of all open `DiskFile` objects. A forked child must keep them, since the files have no names."""
 
 
 class MemoryFile:
@@ -72,7 +72,9 @@ class MemoryFile:
 
 
 class DiskFile:
-    """A file without a name. It goes with this object, or with the process. All errors are `DatabaseFailed`."""
+    """
+    A file without a name. It is deleted with this object, or when the process ends. All errors are `DatabaseFailed`.
+    """
 
     def __init__(self, directory: str) -> None:
         self.directory, self.size = directory, 0
@@ -134,7 +136,8 @@ def _close(descriptor: int) -> None:
     if os.fstat(descriptor).st_size < _SLOW_CLOSE_BYTES or sys.is_finalizing():
         os.close(descriptor)
     else:
-        # To free a gigabyte takes longer than an election timeout. `threading` takes locks, which a finalizer can't.
+        # Close it in a thread, since freeing a gigabyte takes longer than an election timeout. Not with `threading`,
+        # which takes locks: a finalizer must not.
         _thread.start_new_thread(os.close, (descriptor,))
 
 
@@ -148,7 +151,8 @@ class Pages:
         self._end = 0
         self._free = array("i")
         self._frozen: Pages | None = None  # In a view: what it is a view of.
-        # Views are numbered. Which pages have moved since the newest, and the places that each may still need.
+        # Views are numbered. `_moved` says which pages have moved since the newest view. `_retired` has the old places
+        # of pages, under the number of the newest view that may still read them.
         self._views: set[int] = set()
         self._newest = 0
         self._moved = bytearray()
@@ -181,7 +185,7 @@ class Pages:
         self.file.write(page, place * PAGE_BYTES)
 
     def truncate(self, count: int) -> None:
-        """Keep only so many pages."""
+        """Keep only the first `count` pages."""
         for number in range(count, len(self)):
             self._retire(number)
         del self.places[count:], self._sums[count:]
@@ -233,7 +237,8 @@ class Pages:
         for numbers in self._ranges():
             pages = [blanker.page(number + 1) for number in numbers]
             if not numbers.start:
-                # The header counts commits, twice. Servers commit at different moments.
+                # The header has the number of commits in two places. Set both to 1, since servers commit at different
+                # moments.
                 pages[0] = b"".join([pages[0][:24], b"\0\0\0\1", pages[0][28:92], b"\0\0\0\1", pages[0][96:]])
             if is_sparse:
                 present = {at: page for at, page in enumerate(pages) if page != ZEROS}

@@ -76,7 +76,7 @@ def declared(schema: str) -> Mapping[str, str]:
 
 
 def _try_all(connection: Connection) -> None:
-    """SQLite finds mistakes in views, triggers and foreign keys only when a statement uses them."""
+    """Compile statements that use each table and view. Only then does SQLite check views, triggers and foreign keys."""
     for table in tables(connection):
         name, same = quoted(table.name), ", ".join(f"{each} = {each}" for each in _settable(connection, table))
         if not lower(table.name).startswith("sqlite_"):
@@ -120,7 +120,8 @@ def guard_rowids(connection: Connection) -> None:
     """
     Let statements fail that would store `LAST_ROWID`.
 
-    With such a trigger, each INSERT has a journal of its own. So the end of AUTOINCREMENT undoes only that statement.
+    The triggers also give each INSERT a statement journal. So if AUTOINCREMENT runs out of ids, SQLite undoes only that
+    statement, and not the whole transaction.
     """
     for number, table in enumerate(tables(connection)):
         for event in ("INSERT", "UPDATE") if table.rowid and table.name != "sqlite_sequence" else ():

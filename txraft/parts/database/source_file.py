@@ -40,7 +40,7 @@ def opened(path: str, scratch: str) -> Iterator[apsw.Connection]:
     except apsw.Error as error:
         raise DatabaseError(f"{path} can't be read: {error}. Check it with `PRAGMA integrity_check`") from None
     finally:
-        # This is also the reason of any other error.
+        # A change of the file may have caused any other error, so this error replaces that one.
         if _versions(real) != before:
             raise DatabaseError(f"{path} has changed during the import; stop the programs that write to it")
 
@@ -67,7 +67,7 @@ def _require_database(path: str) -> None:
 
 
 def _versions(path: str) -> dict[str, tuple[int, int, int]]:
-    """Return what a write would change, by the ending of each file that isn't empty."""
+    """Return inode, size and time of change of the file and its companions, by ending. Leave out empty files."""
     versions = {}
     for ending in ("", *_COMPANIONS):
         with contextlib.suppress(FileNotFoundError):

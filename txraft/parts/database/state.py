@@ -25,8 +25,8 @@ class Database(Machine):
         class Shop(Machine):
             db: Database = Database("CREATE TABLE orders (id INTEGER PRIMARY KEY, amount INTEGER)")
 
-    Each command of such a machine is a transaction: if it raises an exception, nothing has changed. For that, the
-    machine's other attributes must be immutable, or txraft's parts. Clients can't send SQL.
+    Each command of such a machine is a transaction: if it raises an exception, nothing has changed. So that this can be
+    undone, the machine's other attributes must be immutable values, or txraft's parts. Clients can't send SQL.
 
     :param schema: CREATE statements for the tables, indexes, views and triggers. An addition needs a new `version` of
         the machine, and most other changes a `@migration`.

@@ -2,7 +2,7 @@
 The database of one machine: its transactions, limits, snapshots and migrations. See `txraft.typed.model.stores.Store`.
 
 A commit of SQLite costs more than a command. So commands share a transaction of SQLite, and each has a savepoint in it.
-Nothing may end that transaction unasked: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
+Only `Store` may end that transaction: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
 interrupted. If it ends all the same, this server stops.
 """
 
@@ -29,9 +29,9 @@ from txraft.parts.database.values import checked
 QUERY_S = 0.05
 """A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
 QUERY_WALL_S = 1.0
-"""The same for a query that waits for the disk or for the processor."""
+"""A query is also interrupted after this much real time, as when it waits for the disk or for the processor."""
 FORKING_WALL_S = 0.1
-"""It replaces `QUERY_WALL_S` on a server that can run the query again in a child."""
+"""The limit of real time on a server that can run an interrupted query again in a child process."""
 SLOW_S = 0.1
 """A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
@@ -39,15 +39,15 @@ LOG_PAUSE_S = 10.0
 SHARED_ROWS = 1000
 SHARED_BYTES = 8 << 20
 """
-Commands share a transaction until they have changed so many rows, or SQLite needs this much more memory.
+Commands share a transaction until they have changed this many rows, or SQLite needs this much more memory.
 
-Each row may change a page of each index, and the server is silent while a commit writes these.
+Each row may change a page of each index, and the server answers nothing while a commit writes these pages.
 """
 
 CALLBACK_FRAMES = 16
 """
-The calls that SQLite's callbacks need. A `RecursionError` in one would look like a failed disk, and a query that
-recurses without end could stop one server after the other.
+How many stack frames must be left before a statement runs, for SQLite's callbacks. A `RecursionError` in a callback
+would look like a failed disk. So a query that recurses without end could stop one server after the other.
 """
 
 _UNWRITTEN_PAGES = 2 * (CACHE_KIB << 10) // PAGE_BYTES
@@ -78,11 +78,13 @@ class Store:
         self._part = part
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
-        self._safe_pages = 0  # While the file has fewer, the database is surely within its limit.
+        self._safe_pages = 0  # With fewer pages than this, the database is surely within its limit.
         self._shared_rows = self._commit_at_rows = 0
         self._depth = self._marked = 0  # The savepoints of the command, and how many of them SQLite knows.
-        self._sharing = self._memory_bytes = 0  # The commands in SQLite's transaction, and the memory that ends it.
-        self._used_pages = 0  # Before this command. It may be too low if that is within the limit.
+        # How many commands share SQLite's transaction, and the memory use at which it is committed.
+        self._sharing = self._memory_bytes = 0
+        # The pages in use before this command. It may be too low while the database is within its limit.
+        self._used_pages = 0
         self._is_migrating = self._is_query = self._has_deferred_keys = False
         self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
         self._began: tuple[float, float] | None = None
@@ -173,7 +175,11 @@ class Store:
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
-        """For txraft's own statements. Any error in one is trouble, so a query's time limit doesn't apply."""
+        """
+        Run txraft's own statements in the body.
+
+        Any error in one stops the server, so a query's time limit doesn't apply.
+        """
         is_query, self._is_query = self._is_query, False
         try:
             yield
@@ -274,7 +280,8 @@ class Store:
         self._marked -= 1
         if not self._marked:
             self._sharing += 1
-            # It would tell a later command or query of this one, which a restarted server hasn't run.
+            # Otherwise, `last_insert_rowid()` would show this command's row to a later call, except on a server that
+            # has restarted since.
             connection.raw.set_last_insert_rowid(0)
             if connection.raw.total_changes() >= self._commit_at_rows or apsw.memory_used() > self._memory_bytes:
                 self._end(connection, "COMMIT")
@@ -284,7 +291,8 @@ class Store:
         connection.raw.set_last_insert_rowid(0)
         self._sharing = 0
         if type(connection.pages.file) is MemoryFile:
-            # After a rollback, the cache has leftovers in free pages. They would make the bytes depend on restarts.
+            # After a rollback, the cache keeps old data in free pages. Drop it, or the file's bytes would depend on
+            # when the server has restarted.
             connection.raw.release_memory()
 
     def _flushed(self) -> Connection:
@@ -296,7 +304,11 @@ class Store:
         return connection
 
     def _require_valid(self, connection: Connection, depth: int) -> None:
-        """Check what a commit would check, and the size. SQLite's own limit would fail like a full disk."""
+        """
+        Check the deferred foreign keys and the size, at the end of a command or a savepoint.
+
+        SQLite's own size limit isn't used, since its error would look like a full disk.
+        """
         if self._has_deferred_keys and _has_broken_keys(connection) and not self._had_broken_keys[depth]:
             raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
         max_bytes, used = self.max_bytes, 0
@@ -326,7 +338,8 @@ class Store:
     def limit(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         if self._connection is not None and self._connection.revision != self._part._txraft_revision:
-            # SQLite can't go back to a function of its own that was replaced.
+            # Connect again for the new revision's rules. A connection can't get back a built-in function that was
+            # replaced.
             self.install(self.detach())
         if self._connection is not None:
             with self._guarded():
@@ -379,7 +392,11 @@ class Store:
         return f"the query was interrupted {when}; add an index or a LIMIT for `{shown(sql)}`"
 
     def _is_late(self) -> bool:
-        """The time counts from the first call, so a quick command or query never reads a clock."""
+        """
+        Return whether to interrupt the running query, and log a slow command.
+
+        The time counts from the first call of this method, so a quick command or query never reads a clock.
+        """
         if not (self._is_query or self._depth) or self._connection is None:
             return False
         cpu_s, wall_s = time.thread_time(), time.monotonic()
@@ -403,7 +420,7 @@ class Store:
         """
         Give an operator the connection, with the time limit of a query.
 
-        :param may_try: writes are possible, and all of them are undone.
+        :param may_try: allow writes, and undo them all at the end.
         """
         connection = self._flushed() if may_try else self.connection
         with self._guarded():
@@ -464,7 +481,7 @@ class Store:
         connection = self._connection = Connection(old.copy_to(file, alive) if old else Pages(file), self._part)
         if old is None:
             schema.create(connection, self._part._txraft_declared[0])
-        # With foreign keys, to replace a table would delete the rows that refer to it. They are checked at the end.
+        # With foreign keys on, replacing a table would delete the rows that refer to it. They are checked at the end.
         connection.own("PRAGMA foreign_keys=OFF")
         connection.own("PRAGMA journal_mode=TRUNCATE")
         connection.own("BEGIN")

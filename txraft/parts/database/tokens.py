@@ -59,7 +59,11 @@ def listed(sql: str) -> tuple[str, list[str], str]:
 
 
 def canonical(sql: str) -> str:
-    """Return a text that stays the same if only spaces, comments, case or the quotes of names change. It is stored."""
+    """
+    Return a text that stays the same if only spaces, comments, case or the quotes of names change.
+
+    Schemas store this text, so never change its form.
+    """
     text = ""
     for word in map(_unquoted, words(sql)):
         text += word if not text or word in ",)." or text[-1] in "(." else f" {word}"

@@ -18,7 +18,9 @@ from txraft.errors import DatabaseError, InvalidStatement
 
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
 _OF_THE_CALLER = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
-"""`Connection` has always taken these for the statement's errors, so their texts are in the results of old entries."""
+"""
+The errors that `Connection` blames on the statement. Their texts are in the results of old entries, so they must stay.
+"""
 _OF_THE_SERVER = (MemoryError, RecursionError)
 _BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
 
@@ -34,7 +36,7 @@ class _Unfit(NamedTuple):
 
 
 def checked(parameters: Any) -> Any:
-    """Return a tuple or a dict of parameters, in which none can fail in a way that looks like this server's trouble."""
+    """Return the parameters, with an `_Unfit` for each one whose error would look like a failure of this server."""
     if type(parameters) is dict:
         if _NATIVE.issuperset(map(type, parameters.values())):
             return parameters
@@ -57,7 +59,7 @@ def _checked(value: Any) -> Any:
 
 
 def stored(number: int, value: object) -> Any:
-    """Return a parameter of a type that SQLite lacks as one that it has. :raises TypeError: there is none."""
+    """Convert a parameter to a type that SQLite has. :raises TypeError: there is no such conversion."""
     try:
         return _stored(number, value)
     except (*_OF_THE_SERVER, *_OF_THE_CALLER):
