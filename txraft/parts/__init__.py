@@ -6,7 +6,8 @@ Machines that you can use as attributes of yours: `Locks`, `Jobs`, `Schedule` an
 Their state and their commands are a format that later releases must read: tests/parts/test_format.py has a frozen log
 and snapshot. `txraft.typed.model.revisions` says how they may change.
 
-Locks and jobs end by the cluster's elapsed time, and each holder judges its lease by its own clock (`leases`).
+The leases of locks and jobs expire by the cluster's elapsed time. Each holder also watches its lease on its own clock
+(`leases`).
 """
 
 import importlib

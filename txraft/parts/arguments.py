@@ -2,7 +2,8 @@
 Checks of the parts' arguments.
 
 A client's call is checked against the annotations before it is sent. A call from the owner's command is not, so these
-functions check types, too. Commands use them in `apply`: a limit or a text may only change with the part's revision.
+functions check types, too. They run in `apply`, and their exceptions are outcomes. So a limit or a message may change
+only with the part's revision.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-Changes inside of a part's state that a rollback takes back exactly, also the order of a dict.
+Functions that change a part's state so that a rollback restores it exactly, including the order of a dict.
 
 Only a machine with a `Database` has rollbacks. In any other one, these functions only make the change.
 """
@@ -29,7 +29,7 @@ def put(part: Machine, mapping: dict[K, V], key: K, value: V) -> None:
 
 
 def pop(part: Machine, mapping: dict[K, V], key: K) -> V:
-    """Remove an item that is there, and return it. In a transaction, this looks at all keys before it."""
+    """Remove an item that is there, and return it. In a transaction, the cost grows with the item's position."""
     if (undo := part._txraft_undo).depth:
         undo.call(_insert, mapping, indexOf(mapping, key), key, mapping[key])
     return mapping.pop(key)

@@ -27,11 +27,11 @@ from txraft.errors import AnswerNotKept, OutcomeUnknown, Refusal, SessionExpired
 R = TypeVar("R")
 
 TRUSTED = 0.9
-"""For this share of a lease, its holder believes in it. The rest is for clocks that differ, and for cleaning up."""
+"""A holder relies on its lease for this share of its duration. The rest allows for clock drift, and for cleaning up."""
 RENEWED = 1 / 3
-"""After this share, the holder renews it."""
+"""After this share of its duration, the holder renews a lease."""
 FRESH = 0.5
-"""After this share, work must not begin. There would be too little time to renew the lease."""
+"""After this share of a lease, work must not begin. There would be too little time to renew the lease."""
 
 TOGETHER = 1 / 50
 """A renewal may be early by this share, so that those of many leases travel together."""
@@ -39,7 +39,7 @@ TOGETHER = 1 / 50
 RETRY_S = 0.05
 MAX_RETRY_S = 1.0
 GOODBYE_S = 3.0
-"""How long a client tries to give something back. If it can't, the lease ends by itself."""
+"""How long a client tries to release a lock or return a job. If it can't, the lease expires by itself."""
 
 PASSING = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
 """The errors after which the same call may succeed."""
@@ -62,8 +62,8 @@ class Lease:
     A lease as its holder knows it.
 
     :ivar asked: when the holder sent its last request that succeeded. The lease began at the servers after that.
-    :ivar is_refused: whether the servers have said that it has ended.
-    :ivar is_lost: whether the holder of a lock has given it up. No late answer brings it back.
+    :ivar is_refused: whether the servers have said that the lease has ended.
+    :ivar is_lost: whether the holder of a lock has stopped relying on the lease. A late renewal doesn't change that.
     :ivar problem: why the last attempt to renew it got no answer.
     """
 
@@ -128,21 +128,22 @@ class Keeper:
         """
         Renew a lease with this command, until `lease.stop()`, or until the command returns False.
 
-        :param on_lost: called once if the lease is refused, or isn't renewed before `TRUSTED`. The renewals end then.
-            None: they go on after that time, since the cluster's clock stands still while it is down.
+        :param on_lost: called once if a renewal is refused, or none succeeds within the share `TRUSTED`. The renewals
+            end then. None: keep trying after that time. The lease may still be valid, since the cluster's clock stands
+            still while it is down.
         """
         lease._renewals = _Renewals(self, lease, command, arguments, on_lost)
         lease._renewals.start()
 
     def renew_all(self) -> int:
-        """Renew each lease now, and return their number. Call this in the thread. It lets a test skip time."""
+        """Renew each lease now, and return their number. Tests call this in the keeper's thread, to skip time."""
         kept = [*self.kept]
         for renewals in kept:
             renewals.send()
         return len(kept)
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
-        """Call a function in the thread."""
+        """Call a function in the keeper's thread, after a delay."""
         timer: Timer = self._background.call_later(seconds, function)
         return timer
 
@@ -176,7 +177,7 @@ class _Renewals:
             timer.cancel()
 
     def _later(self, seconds: float, step: Callable[[], None]) -> None:
-        """Set the one timer of a step."""
+        """Call `step` after a delay. This replaces an earlier timer for the same step."""
         if step.__name__ in self._timers:
             self._timers[step.__name__].cancel()
         timer = self._timers[step.__name__] = self._keeper.call_later(seconds, step)
@@ -191,7 +192,7 @@ class _Renewals:
     def send(self) -> None:
         if self._is_stopped or self._notice_loss():
             return
-        # A little before the loss, so that its message can say why there was no answer.
+        # Give up a little before the lease counts as lost, so that `LockLost` can say why there was no answer.
         limit_s = None if self._on_lost is None else self._lease.until(TRUSTED - TOGETHER)
         if limit_s is None or limit_s > 0:
             self._keeper.remote.within(limit_s)._send(self._command, self._arguments, partial(self._answered, clock()))
@@ -228,7 +229,7 @@ class _Renewals:
 
 
 class Outage:
-    """Lets a client try again while the cluster is down, and says so once."""
+    """Lets a client try again while the cluster is down, and logs each outage once."""
 
     def __init__(self, who: str) -> None:
         self._who = who
@@ -251,7 +252,7 @@ class Outage:
 
 
 async def say_goodbye(remote: Remote, command: Callable[..., object], *arguments: object) -> None:
-    """Try for a short time to give something back."""
+    """Try for a short time to send a command that ends a lease. Ignore a refusal, since the lease expires anyway."""
     with contextlib.suppress(Refusal):
         await remote.within(GOODBYE_S).call(command, *arguments)
 
@@ -305,7 +306,7 @@ def expect_news() -> Callable[[], object]:
 
 
 def _gevent() -> Any:
-    """Return that module if it has made greenlets of threads; else None."""
+    """Return the module `gevent` if it has patched `threading`, and None otherwise."""
     monkey = sys.modules.get("gevent.monkey")
     return sys.modules["gevent"] if monkey is not None and monkey.is_module_patched("threading") else None
 

@@ -1,8 +1,9 @@
 """
 The timers of a part: a sorted list of tuples that begin with the time.
 
-Unlike a heap, such a list can drop any timer at once, so it never has stale ones. A change moves memory in proportion
-to the list's length. That suits leases, of which there are as many as live clients, but not waiting jobs.
+Unlike a heap, such a list can remove any timer quickly, so it never keeps cancelled ones. A change moves memory in
+proportion to the list's length. That is cheap for leases, since there are only as many as live clients. It would be too
+slow for waiting jobs.
 """
 
 from __future__ import annotations

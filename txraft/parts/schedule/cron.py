@@ -55,7 +55,8 @@ def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) ->
     :raises ValueError: the expression or the zone can't be used, or there is no slot after `now`.
     """
     place = _zone(zone)
-    # Backwards only to find a start. Around a change of the clocks, the library's two directions may differ.
+    # Search backwards only to find a start. Around a change of the clocks, the library's two directions may give
+    # different times.
     start = after
     if next(_times(cron, after.astimezone(place)), now) < now:
         earlier = islice(_times(cron, now.astimezone(place), reverse=True), most + 1, None)
@@ -64,7 +65,7 @@ def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) ->
     for time in _times(cron, start.astimezone(place)):
         if time > now:
             return past[-most:], time
-        # In the hour that the clocks repeat, the library may begin with a time of the first round.
+        # When summer time ends, an hour repeats. The library may then begin with a time from that hour's first pass.
         if time > (past[-1] if past else after):
             past.append(time)
     raise ValueError(f"cron is {cron!r}, which matches no day of the next 50 years")
@@ -97,7 +98,7 @@ def _for_library(cron: str) -> str:
 
 
 def _unwrapped(values: dict[str, int], found: re.Match[str]) -> str:
-    """Return a range that passes the end of its field as a list: 5,6,0,1 for FRI-MON. Others stay as they are."""
+    """Turn a range that wraps around into a list, such as FRI-MON into 5,6,0,1. Return other ranges unchanged."""
     first, last = values.get(found[1]), values.get(found[2])
     if first is None or last is None or first <= last:
         return found[0]

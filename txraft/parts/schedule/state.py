@@ -3,7 +3,7 @@
 
 The slots of an interval are plain arithmetic. Those of a cron expression depend on time zone files, which may differ
 between servers. So the leader computes them outside `apply`, and they go into the log: the next slot of each schedule,
-and after an outage the missed ones. Until then, the schedule is unplanned.
+and after an outage the missed ones. Until that entry is applied, the schedule is *unplanned*.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 GRACE = timedelta(minutes=1)
 REPLAN = timedelta(minutes=1)
-"""When a leader tries again after a problem. By then, another server may lead, or the zone's file may be there."""
+"""How long to wait before planning again after a problem. By then, another server may lead, or have the zone's file."""
 
 MAX_SCHEDULES = 1000
 MAX_SLOTS = 100
-"""How many slots of one schedule are made up for at once. These are the latest."""
+"""After an outage, at most this many missed slots of one schedule get a job. They are the latest ones."""
 MAX_PLANS = 20
 """How many schedules the leader plans in one entry."""
 
@@ -43,7 +43,7 @@ class Slot:
     """
     The payload of a scheduled job.
 
-    :ivar name: that of the schedule.
+    :ivar name: the name of the schedule.
     :ivar time: when the job was due, in UTC.
     """
 
@@ -115,7 +115,7 @@ class _Plan:
 
 
 def _require_known(name: str, *, cron: str | None = None, zone: str = "UTC", **_: object) -> None:
-    """Refuse at the caller what the leader couldn't plan."""
+    """In the client, refuse a cron expression or a time zone that the leader couldn't use."""
     if isinstance(cron, str) and isinstance(zone, str):
         now = datetime.now(UTC)
         slots_of(cron, zone, now, now, 1)
@@ -136,7 +136,8 @@ class Schedule(Machine):
 
     _entries: dict[str, _Entry]
     _dues: list[tuple[datetime, str]]  # Timers: due time and name of each planned schedule.
-    _unplanned: dict[str, int]  # A plan must have this ticket, so that a late or repeated one does nothing.
+    # The ticket that each schedule's plan must have. So a late or repeated plan does nothing.
+    _unplanned: dict[str, int]
     _last_ticket: int
     # From revision 2 on:
     __skipped: dict[str, int]  # How many slots each schedule with `overlap=False` has skipped.
@@ -167,7 +168,7 @@ class Schedule(Machine):
             front is the second.
         :param zone: the time zone of `cron`, such as "Europe/Berlin".
         :param missed: which slots get a job after the cluster was down: "all" (the latest 100), the "last", or "none".
-        :param grace: slots count as missed if the cluster is later than this.
+        :param grace: a slot counts as missed if the cluster gets to it later than this after its time.
         :param queue: for the jobs. See `Jobs.put`, also for `attempts` and `backoff`.
         :param overlap: False: skip a slot while the schedule's last job still waits or runs, also between its attempts.
         :raises ValueError: an argument is wrong. Only a client checks `cron` and `zone`. If your command passes wrong
@@ -230,7 +231,7 @@ class Schedule(Machine):
                 plans.append(_Plan(name, ticket, slots, due, ""))
             except ValueError as error:
                 plans.append(_Plan(name, ticket, [], self.now + REPLAN, str(error)[:500]))
-            # The leader sends no heartbeats meanwhile.
+            # Keep this short, since the leader sends no heartbeats meanwhile.
             if sum(len(plan.slots) for plan in plans) >= MAX_SLOTS:
                 break
         return (plans,) if plans else None
@@ -241,7 +242,8 @@ class Schedule(Machine):
     def wake(self) -> None:
         for due, name in timers.due(self._dues, self.now):
             entry = self._entries[name]
-            # If the slot was missed, only the leader can say whether it was the last.
+            # A missed slot is left to the leader, since only the leader can compute whether later slots were missed,
+            # too.
             if entry.rule.cron is not None and not entry.problem and self.now - due <= entry.rule.grace:
                 self._put(name, [due])
             self._advance(name)
@@ -267,7 +269,7 @@ class Schedule(Machine):
         self._set_due(name, EPOCH + stop * every)
 
     def _put(self, name: str, slots: list[datetime]) -> None:
-        """Put the jobs for a schedule's next slots, which have passed."""
+        """Put jobs for the slots that have passed since the schedule's last ones, as far as its `missed` allows."""
         if not slots:
             return
         entry = self._entries[name]
@@ -275,7 +277,7 @@ class Schedule(Machine):
         changes.assign(self, entry, "after", slots[-1])
         if rule.missed != "all" and self.now - slots[0] > rule.grace:
             slots = slots[-1:] if rule.missed == "last" or self.now - slots[-1] <= rule.grace else []
-        # A queue has one waiting or running job for each key.
+        # For `overlap=False`, give the jobs a key. A queue has at most one waiting or running job for each key.
         keyed: dict[str, Any] = {"key": name} if name in self.__skipped else {}
         for time in slots:
             before = self.jobs.totals().put
