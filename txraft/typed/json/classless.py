@@ -104,7 +104,11 @@ def _type_of(description: Description, outer: dict[str, Any]) -> Any:
 
 
 def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str, Any]) -> Any:
-    """The defaults are unknown here. The servers fill in those of a record, but a row needs all its items."""
+    """
+    Return a struct that encodes like the described record or row.
+
+    Its defaults are unknown here. The servers fill in those of a record, but a row needs all its items.
+    """
     title, _, tag = name.partition(" tagged ")
     names = {f"field{number}": each for number, (each, _, _) in enumerate(fields)}
     record = msgspec.defstruct(
@@ -119,7 +123,7 @@ def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str,
         kw_only=True,
         frozen=True,
     )
-    # Only now, since a record may contain itself.
+    # Set the types after making the class, since a record may contain itself.
     for key, (_, kind, _) in zip(names, fields, strict=True):
         record.__annotations__[key] = _type_of(kind, outer | {name: record})
     return record

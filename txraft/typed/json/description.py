@@ -100,7 +100,7 @@ class MachineInfo:
     """
     The active version of a machine.
 
-    :ivar name: that of the class.
+    :ivar name: the name of the class.
     :ivar version: 0 before the cluster has one. The methods are then those of this server's class.
     :ivar methods: by name, in the order of the source. Those of parts come last.
     :ivar parts: the name of each active part's class, by path.
@@ -129,7 +129,11 @@ _known: WeakKeyDictionary[TypedStateMachine, tuple[ActiveVersion | None, Any, Ma
 
 
 def describe_machine(replica: TypedStateMachine) -> MachineInfo:
-    """Return what clients may call now. Ask for each request: it is the same object until another version is active."""
+    """
+    Return what clients may call now.
+
+    Call this for each request. The result is cached until another version is active.
+    """
     known = _known.get(replica)
     if known is None or known[0] is not replica.active or known[1] != replica.running_class:
         known = _known[replica] = replica.active, replica.running_class, _describe(replica)

@@ -1,5 +1,5 @@
 """
-Which arguments are equal, once they have their types. A value has many spellings in JSON, but one identity.
+Decides whether two calls have equal arguments. A value has many spellings in JSON, but only one *identity*.
 
 A hash of `identity_of_values` is in the log, so never change what it returns.
 """
@@ -31,7 +31,7 @@ _encode = msgspec.json.Encoder().encode
 
 def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> bytes:
     """
-    Return what is the same for all calls that give a method equal arguments.
+    Return bytes that are the same for all calls that give a method equal arguments.
 
     It leaves out parameters and fields that have their defaults. So it stays the same when a later version adds some.
     """
@@ -45,12 +45,17 @@ def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> byte
 
 
 def identity(value: object) -> bytes:
-    """Return what is the same for equal values. `True` differs from 1, and each field of a record counts."""
+    """Return bytes that are the same for equal values. `True` differs from 1, and each field of a record counts."""
     return _encode(_canonical(value))
 
 
 def _canonical(value: Any) -> Any:
-    """Only a list or a tuple becomes an array. An object has one member, whose name says what it stands for."""
+    """
+    Return a value as plain data in a form that all equal values share.
+
+    A list, a tuple or a deque becomes an array. Other compound values become an object with one member, whose name says
+    what it stands for.
+    """
     kind: Any = type(value)
     if kind is str or kind is bool or value is None or (kind is int and -_SHORT < value < _SHORT):
         return value

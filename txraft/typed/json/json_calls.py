@@ -53,7 +53,7 @@ class MethodRaised(Exception):
     :ivar name: the name of the exception's class, without its module.
     :ivar message: its text, as it is.
     :ivar attributes: see `txraft.typed.json.json_errors`. `dumps` writes them.
-    :ivar notes: such as the lines that raised it. They are for operators, and not for a client of another party.
+    :ivar notes: such as the lines that raised it. Show them to operators, but not to a third party's client.
     """
 
     def __init__(self, name: str, message: str, attributes: dict[str, Any], notes: list[str]) -> None:
@@ -88,7 +88,7 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
     """
     Return the bytes of a call. This server acts as the client, so it runs the method's `before_sending` check.
 
-    :param arguments: a JSON object with the arguments by name, best from `json_values.loads`.
+    :param arguments: a JSON object with the arguments by name, preferably from `json_values.loads`.
     :raises WrongArguments:
     """
     return call_from_values(method, values_from_json(method, arguments))
@@ -204,7 +204,7 @@ def show_call(call: bytes, limit: int = 200) -> str | None:
 
     It needs no class, so it also shows calls of earlier versions. The text is one line that is safe to print.
 
-    :param limit: longer arguments are cut off after so many characters.
+    :param limit: longer arguments are cut off after this many characters.
     """
     if calls := calls_in(call):
         # Only the first one, since a page of the log may have a thousand packs.

@@ -1,4 +1,4 @@
-"""The attributes of an exception that only its JSON has, such as a `Decimal`. An outcome has the plain ones anyway."""
+"""Converts an exception's further attributes to JSON, such as a `Decimal`. An outcome has the plain ones anyway."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from txraft.typed.json.json_values import dumps, open_up
 from txraft.typed.values.records import RECORD, family_of
 
 MAX_BYTES = 4096
-"""How long their JSON may be. An attribute may refer to the whole state, and servers convert it in `apply`."""
+"""
+How long the attributes' JSON may be. An attribute may refer to the whole state, and servers convert it in `apply`.
+"""
 
 MAX_DEPTH = 16
 
@@ -38,7 +40,7 @@ def attributes_as_json(error: BaseException) -> str:
         except STOPPING:
             raise
         except Exception:
-            pass  # It would stop the server, and the user's classes may do anything.
+            pass  # The user's classes may raise anything, and that must not stop the server.
     return msgspec.json.encode(found).decode() if found else ""
 
 

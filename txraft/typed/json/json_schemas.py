@@ -46,7 +46,7 @@ _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: 
 _LOOK_AHEAD = re.compile(r"\(\?!(?:[^()]|\([^()]*\))*\)")
 
 _MAX_COUNTED_BYTES = 750
-"""A pattern in Go can count up to 1,000 characters, which are so many bytes in base64."""
+"""A pattern in Go can count up to 1,000 characters, which hold this many bytes in base64."""
 
 
 class Schemas:
@@ -76,8 +76,9 @@ class Schemas:
         """
         Return OpenAPI's Parameter Object for an argument in a query string.
 
-        Some generators drop a parameter with `content`, so only what needs JSON has that. An array with items in its
-        default needs it: a client sends nothing for an empty array, and the method would get the default.
+        Some code generators drop a parameter that is described with `content`. So only a parameter that needs JSON gets
+        that. An array with a non-empty default needs JSON, too. Otherwise, a client would send nothing for an empty
+        array, and the method would get the default.
         """
         about = {"name": parameter.name, "in": "query", "required": parameter.is_required}
         schema = self.parameter(parameter)
@@ -145,7 +146,7 @@ class Schemas:
             stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Record"
             names = (f"{stem}{count or ''}{'-Input' if is_input else ''}" for count in range(len(self.components) + 1))
             name = self._names[kind.cls, is_input] = next(each for each in names if each not in self.components)
-            # First, as a class may contain itself.
+            # Reserve the name first, since a class may contain itself.
             self.components[name] = {}
             doc = own_doc(class_of(kind.cls))
             self.components[name] = ({"description": doc} if doc else {}) | self._record(kind, is_input)
@@ -248,7 +249,7 @@ def _default(value: object, kind: kinds.Type) -> Schema:
 
 
 def _choices(values: list[Any]) -> Schema:
-    """A generator makes a class of each `enum`, so its values must have one type."""
+    """Return the schema for these values, with one `enum` for each type. A code generator makes a class of each."""
     by_type: dict[str | None, list[Any]] = {}
     for each in values:
         by_type.setdefault({str: "string", int: "integer"}.get(type(each)), []).append(each)

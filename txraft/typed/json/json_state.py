@@ -24,9 +24,9 @@ PREVIEW = 200
 """The most characters that a page shows of a value."""
 
 _FEW = 1000
-"""A container with more items is never opened as a whole for one of them."""
+"""In a larger dict, a key is first looked up directly, and a page converts only its own keys."""
 _SKIPS = 50
-"""To skip so many items takes as long as to write one. The same goes for the characters of a text."""
+"""Skipping this many items takes as long as writing one. So does writing this many characters of a text."""
 
 
 class NoSuchPath(Exception):

@@ -67,7 +67,7 @@ class Mismatch(ValueError):
 
 
 class _Refused(Mismatch):
-    """JSON has the form of a type, so it is meant for that type. But it breaks another rule."""
+    """The JSON has the form of a type, but breaks another rule. So `fits` still says that it is meant for that type."""
 
 
 def given_twice(path: Sequence[int | str]) -> Mismatch:
@@ -81,7 +81,7 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
 
     :param value: as from `loads`, or from another parser.
     :param kind: what `msgspec.inspect.type_info` says of the annotation.
-    :raises Mismatch: it stands for none.
+    :raises Mismatch: the JSON doesn't fit the type.
     """
     return _made(msgspec.convert, _read(value, kind, 1), annotation)
 
@@ -293,7 +293,8 @@ def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, in
     """
     Yield the places of two keys that are equal once they have their type, such as a UUID in upper and in lower case.
 
-    The third item says whether they also are the same. `1` and `true` aren't, nor are records that ignore a field.
+    The third item says whether the keys also have the same `identity`. `1` and `true` don't, nor do records that differ
+    in a field that `==` ignores.
     """
     if len(keys) < 2:
         return
@@ -308,7 +309,7 @@ def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, in
 
 
 def _converted(plain: Sequence[Any], kind: kinds.Type) -> list[Any]:
-    """Return what `_read` has returned as values of their type. Return nothing if one of them is refused."""
+    """Convert results of `_read` to values of their type. Return an empty list if one of them is refused."""
     try:
         return [*_made(msgspec.convert, plain, list[_annotation(kind)])]  # type: ignore[misc]
     except Mismatch:
@@ -347,7 +348,7 @@ def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
         value = None
         try:
             value = loads(name)
-            # One key has one name.
+            # Accept an integer key only in its usual spelling, so that two names can't mean the same key.
             if not isinstance(value, str) and (type(value) is not int or name_of(value) == name):
                 return _read(value, kind, depth)
         except DuplicateName as error:

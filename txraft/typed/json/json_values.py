@@ -295,14 +295,20 @@ def _plain_fields(kind: Any) -> list[tuple[str, str]]:
 
 
 def _is_taken_apart(value: Any, share: int) -> bool:
-    """The items of a container divide its `share`. So about `_BATCH` small containers are searched for long ones."""
+    """
+    Return whether a value is written in several pieces.
+
+    Small containers are opened to find long ones in them. The items of a container divide its `share`, so that only
+    about `_BATCH` small containers are opened.
+    """
     return not is_scalar(value) and (share > 0 or (isinstance(value, Sized) and len(value) > _BATCH))
 
 
 class _Pieces:
     def __init__(self, progress: Callable[[int], None]) -> None:
         self._progress = progress
-        # Where each object was written first. Empty until a value has turned out to be tangled.
+        # Where each object was written first. Empty until a value has turned out to contain itself, or to be nested too
+        # deeply.
         self._places: dict[int, tuple[object, _Place]] = {}
 
     def of(self, value: object, share: int, place: _Place) -> Iterator[bytes]:
