@@ -172,7 +172,7 @@ def test_another_plugin_gets_its_keys_as_they_were_written():
 
 
 @pytest.mark.parametrize(
-    ("line", "is_doubted"),
+    ("line", "has_warning"),
     [
         ("kv_idle_timeout=300", True),
         ("forward_timeout=30", True),
@@ -182,8 +182,8 @@ def test_another_plugin_gets_its_keys_as_they_were_written():
         ("heartbeat_rate=20", False),
     ],
 )
-def test_a_time_that_was_probably_meant_as_seconds_gets_a_warning(line, is_doubted):
-    assert [f"{line} means " in warning for warning in report.warnings(parse(line))] == [True] * is_doubted
+def test_a_time_that_was_probably_meant_as_seconds_gets_a_warning(line, has_warning):
+    assert [f"{line} means " in warning for warning in report.warnings(parse(line))] == [True] * has_warning
 
 
 def test_a_raft_log_that_was_probably_meant_for_messages_gets_a_warning():

@@ -106,8 +106,8 @@ class Key:
 
     def doubt(self, name: str, text: str) -> str:
         """Return a warning if a valid `text` probably isn't what the user meant, else an empty string."""
-        if self.kind.doubt is not None and (doubt := self.kind.doubt(value := self.parse(name, text))):
-            return f"{name}={value} {doubt}"
+        if self.kind.doubt is not None and (warning := self.kind.doubt(value := self.parse(name, text))):
+            return f"{name}={value} {warning}"
         if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():
             return ""
         default_ms = self.kind.parse(self.default) if self.default else 0
@@ -373,7 +373,7 @@ def _parse_interface(text: str) -> str:
         raise kind("is not a network interface, an IP address or a name of this host") from None
 
 
-def _doubt_interface(host: str) -> str:
+def _interface_warning(host: str) -> str:
     own = hidden_loopback(host)
     return f"means {own} on this host, so only local clients can connect" if own else ""
 
@@ -413,7 +413,7 @@ FINGERPRINT = Kind("A fingerprint of code", _parse_fingerprint)
 PATH = Kind("A path", parse_path)
 ADDRESS = Kind("An address", _parse_text)
 IP_ADDRESS = Kind("An IP address", _parse_ip)
-INTERFACE = Kind("A network interface, an IP address or a host name", _parse_interface, doubt=_doubt_interface)
+INTERFACE = Kind("A network interface, an IP address or a host name", _parse_interface, doubt=_interface_warning)
 PUBLIC_ADDRESS = Kind("host:port", _parse_public_address)
 LOOPBACK_ADDRESS = Kind("127.0.0.1 or ::1", _parse_loopback)
 HOST_LIST = Kind("Host names with commas between them", _parse_hosts, is_list=True)

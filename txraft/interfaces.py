@@ -281,8 +281,8 @@ class IVersionedMachine(Interface):
     """
     A state machine that can be upgraded on one server after the other. Implement it in addition to `IStateMachine`.
 
-    Servers with a new version do what the old one does, until an entry of the log puts the new one in force on all of
-    them. The leader appends that entry when all members have its own version. If no version is in force yet, it doesn't
+    Servers with a new version do what the old one does, until an entry of the log activates the new one on all of
+    them. The leader appends that entry when all members have its own version. If no version is active yet, it doesn't
     wait, and appends the entry before any command of clients.
     """
 

@@ -140,7 +140,7 @@ class TestHistory:
         history.truncate(0)
         assert history.current is NOBODY
 
-    def test_a_membership_is_in_force_as_soon_as_it_is_appended(self):
+    def test_a_membership_is_active_as_soon_as_it_is_appended(self):
         """M04."""
         follower = make_server(term=1, voters="1,2,3")
         follower.step("2", append_entries(1, "1@1", "1:{1,2,3,4,5}"))

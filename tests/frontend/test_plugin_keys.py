@@ -59,7 +59,7 @@ def test_a_key_that_is_not_set_has_its_default() -> None:
     assert plugin.parse({"acme_port": "7"}) == {"acme_port": 7, "acme_wait": 5000, "acme_token": None}
 
 
-def test_the_check_shows_values_as_understood_and_doubts_but_no_secret() -> None:
+def test_the_check_shows_values_as_understood_and_warnings_but_no_secret() -> None:
     text = "\n".join(check(make_plan(None, ["acme_wait=2", "acme_token=hunter2"], plugin)))
     assert "acme_wait=2ms " in text
     assert "acme_wait=2 means 2 milliseconds" in text

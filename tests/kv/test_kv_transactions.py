@@ -129,7 +129,7 @@ class TransactionTests(SynchronousTestCase):
         self.assertEqual(self.client.ask("HSET", "h", "b", "1"), b":1\r\n")
 
     def test_a_newer_command_in_the_log_is_skipped_before_the_upgrade_as_earlier_servers_do(self) -> None:
-        """A server that has just started doesn't know yet that version 1 is in force, so it may let one through."""
+        """A server that has just started doesn't know yet that version 1 is active, so it may let one through."""
         machine = KeyValueMachine()
         upgrade = machine.upgrade
         assert upgrade is not None

@@ -7,12 +7,12 @@ import pytest
 from txraft.core.membership import Membership
 from txraft.node.deployments import rules
 from txraft.node.deployments.rules import MAY, Excuse, Facts, Replay, Stage, Standing, Step
-from txraft.node.state import Doubt
+from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate
 
 THREE = Membership("c", ("s1", "s2", "s3"))
 OLD = Activate("old", {}, 1, {"": 1}, {"rates": "1"})
-UNCONFIRMED = {"doubt": Doubt.SOURCE, "doubt_index": 10}
+UNCONFIRMED = {"unconfirmed": Unconfirmed.SOURCE, "unconfirmed_index": 10}
 
 
 def peer(fingerprint="new", confirmed=False, served_index=20, rates="1", **more):
@@ -24,18 +24,24 @@ def leader(fingerprint="new", rates="1", **facts):
     """Return the facts of s1, which leads. The keywords `s2` and `s3` are the standings of the servers that are up."""
     others = {name: facts.pop(name) for name in ("s2", "s3") if name in facts}
     usual = {"membership": THREE, "served_index": 20, "last_index": 20, "is_current": True, "level": 5, "active": OLD}
-    is_foreign = (fingerprint, rates) != ("old", "1")
-    own = {"fingerprint": fingerprint, "libraries": {"rates": rates}, "is_foreign": is_foreign}
+    has_inactive_code = (fingerprint, rates) != ("old", "1")
+    own = {"fingerprint": fingerprint, "libraries": {"rates": rates}, "has_inactive_code": has_inactive_code}
     return Facts(server_id="s1", leader_id="s1", others=others, **own, **usual | facts)
 
 
 def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or_counts_time():
-    for fingerprint, doubt, awaits, accepts in itertools.product(["old", "new"], Doubt, *[[False, True]] * 2):
+    for fingerprint, unconfirmed, awaits, accepts in itertools.product(
+        ["old", "new"], Unconfirmed, *[[False, True]] * 2
+    ):
         facts = leader(
-            fingerprint, doubt=doubt, doubt_index=10 * bool(doubt), awaits_versions=awaits, may_accept=accepts
+            fingerprint,
+            unconfirmed=unconfirmed,
+            unconfirmed_index=10 * bool(unconfirmed),
+            awaits_versions=awaits,
+            may_accept=accepts,
         )
         may = MAY[rules.stage_of(facts)]
-        assert may.serve == may.append == may.count_time == (fingerprint == "old" and not doubt and not awaits)
+        assert may.serve == may.append == may.count_time == (fingerprint == "old" and not unconfirmed and not awaits)
 
 
 @pytest.mark.parametrize(
@@ -87,8 +93,8 @@ def after_a_clean_stop(served_index=9, **facts):
         (leader(s2=peer("third"), may_accept=True, **UNCONFIRMED), None),
         (leader(s2=peer(may_replay=True), may_accept=True, **UNCONFIRMED), None),
         (leader(s2=peer(), may_accept=True, replay=Replay.POSSIBLE, **UNCONFIRMED), None),
-        (leader("old", s2=peer("old"), doubt=Doubt.DIGEST, doubt_index=10), Excuse.SAME_SOURCE),
-        (leader("old", "2", s2=peer("old"), doubt=Doubt.LIBRARIES, doubt_index=10), None),
+        (leader("old", s2=peer("old"), unconfirmed=Unconfirmed.DIGEST, unconfirmed_index=10), Excuse.SAME_SOURCE),
+        (leader("old", "2", s2=peer("old"), unconfirmed=Unconfirmed.LIBRARIES, unconfirmed_index=10), None),
     ],
 )
 def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):

@@ -337,7 +337,7 @@ def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monke
     world.start("s1")
     world.wait(lambda: world.active("s1"))
     world.kill("s1")
-    # Until the replay reaches the activation, its answers differ without being in doubt.
+    # Until the replay reaches the activation, its answers differ without being unconfirmed.
     world.cluster.record.require_table = lambda *facts: None
     world.cluster.servers["s1"].apply_seconds = 0.1
     world.start("s1", capped)

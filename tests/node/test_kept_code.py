@@ -10,7 +10,7 @@ from txraft.errors import WrongVersion
 from txraft.fingerprint import code_of
 from txraft.monitoring.health import Health
 from txraft.node.deployments import rules
-from txraft.node.state import Doubt
+from txraft.node.state import Unconfirmed
 from txraft.testing.world import server as simulated
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
@@ -306,7 +306,7 @@ def test_the_operator_can_accept_a_state_that_only_its_snapshot_leaves_unconfirm
     node = world.node("s1")
     world.wait(lambda: node.raft.is_restored)
     # As after a claim of entries that this snapshot has.
-    node._state.suspect(node._state.origin, Doubt.SOURCE)
+    node._state.mark_unconfirmed(node._state.origin, Unconfirmed.SOURCE)
     assert world.sell(0) == 5020
 
 

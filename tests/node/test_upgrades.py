@@ -1,4 +1,4 @@
-"""When a leader puts a new version of the state machine in force."""
+"""When a leader activates a new version of the state machine."""
 
 from __future__ import annotations
 

@@ -265,7 +265,7 @@ def test_a_new_authority_needs_no_restart(tmp_path: pathlib.Path, stack: context
     (old / next(iter(ids)) / "server.key").write_text("something else")
     reload(servers[0])
     assert "not reloaded: " in (servers[0].directory / "output").read_text()
-    assert gets_in(servers[0], STRANGER, encryption(new / STRANGER)), "the old files stay in force"
+    assert gets_in(servers[0], STRANGER, encryption(new / STRANGER)), "the old files stay active"
     (old / f"127.0.0.1:{servers[1].rpc_port}" / "refused.txt").write_text(STRANGER)
     reload(servers[1])
     assert not gets_in(servers[1], STRANGER, encryption(new / STRANGER))

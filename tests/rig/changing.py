@@ -250,7 +250,7 @@ class Run:
         assert led_ticks > 17 * ELECTION_TICKS, "a connected majority loses its leader again and again"
 
     def _smallest_majorities(self) -> list[tuple[str, ...]]:
-        """Return the smallest groups that have a majority in each membership that may be in force."""
+        """Return the smallest groups that have a majority in each membership that may be active."""
         ids, servers = self.cluster.ids, self.cluster.servers.values()
         memberships = self.cluster.invariants.possible_memberships(server.raft for server in servers)
         halves = [{*half} for one in memberships for half in (*one.halves, one.next_voters) if half]

@@ -134,7 +134,7 @@ class Trial:
             world.codes[name].__name__,
             sorted(world.kept[name].copies),
             world.active(name),
-            state.doubt.name,
+            state.unconfirmed.name,
             raft.leader_id == name,
             sorted({code for index, code in self.answered if index > node.snapshots.newest_index}),
             node.sessions.comparisons.is_stale,

@@ -117,7 +117,9 @@ class World:
         self.cluster.record.note_state = lambda position, chunks: True
         self.cluster.record.is_replayed = lambda position, chunks: self.snapshots.append(chunks) or True
         same_table = self.cluster.record.require_table
-        self.cluster.record.require_table = lambda *facts: self.node(facts[-1])._state.doubt_index or same_table(*facts)
+        self.cluster.record.require_table = lambda *facts: (
+            self.node(facts[-1])._state.unconfirmed_index or same_table(*facts)
+        )
         self.cluster.record.compares = True
         self.network = Network(self.cluster, seed)
         for name in self.ids:

@@ -63,10 +63,10 @@ def _understood(config: Config, name: str) -> str:
 def warnings(config: Config) -> list[str]:
     """Return a sentence for each setting that works, but probably not as the user wanted."""
     known = {**KEYS, **config.machine_keys}
-    doubts = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
+    by_key = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
     if "log_file" in config.places and config.log_file.startswith(("/var/log/", "/dev/std")):
-        doubts["log_file"] = (
+        by_key["log_file"] = (
             f"log_file={config.log_file} is for the Raft log, which holds the data and must never be rotated. For the "
             "server's messages, use `twistd --logfile`"
         )
-    return [*config.warnings, *(f"{config.places[name]}: {doubt}" for name, doubt in doubts.items() if doubt)]
+    return [*config.warnings, *(f"{config.places[name]}: {text}" for name, text in by_key.items() if text)]

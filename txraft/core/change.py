@@ -4,7 +4,7 @@ Membership changes and leadership transfer.
 A change of the voters takes up to three steps, each a configuration entry in the log:
 
 1. New voters catch up, and don't count yet. If one of them can't, the change is undone (`abandoned`).
-2. A joint configuration is in force: every decision needs a majority of the old and one of the new voters (`joint`).
+2. A joint configuration is active: every decision needs a majority of the old and one of the new voters (`joint`).
 3. The new voters decide alone (`settled`).
 
 Each step begins when the entry of the one before is committed. So a new leader sees in its log how far a change has
@@ -359,7 +359,7 @@ class Reconfiguration:
         self.identify()
 
     def membership_changed(self, progress: dict[str, Progress]) -> None:
-        """Replicate to the members of the membership that is now in force, and for a while to the removed ones."""
+        """Replicate to the members of the membership that is now active, and for a while to the removed ones."""
         raft = self._raft
         membership = raft.membership
         self.has_steps = bool(membership.outgoing or membership.next_voters) or raft.server_id not in membership.voters

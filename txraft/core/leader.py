@@ -108,7 +108,7 @@ class Leader(Role):
                 self.propose([b""], EntryKind.NOOP)
 
     def append_configuration(self, membership: Membership) -> None:
-        """Append a configuration entry. Its membership is in force at once (paper §6)."""
+        """Append a configuration entry. Its membership is active at once (paper §6)."""
         self.append_unreserved(EntryKind.CONFIGURATION, membership.encode())
 
     def append_unreserved(self, kind: EntryKind, data: bytes) -> None:
@@ -117,7 +117,7 @@ class Leader(Role):
         self.raft.append(kind, [data])
 
     def membership_changed(self) -> None:
-        """Handle that another membership is in force."""
+        """Adapt to a new active membership."""
         # Followers that missed two changes have a quorum that needn't meet ours. What they share is committed by now.
         self.reads.min_index = max(self.reads.min_index, self.raft.commit_index)
         self.reconfiguration.membership_changed(self.progress)

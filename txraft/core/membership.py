@@ -1,8 +1,8 @@
 """
 The members of a cluster. Configuration entries of the log hold them.
 
-A server uses the newest configuration in its log, committed or not. If that entry is truncated, the one before is in
-force again. Sources: Raft paper §6; thesis §4.
+A server uses the newest configuration in its log, committed or not. If that entry is truncated, the one before is
+active again. Sources: Raft paper §6; thesis §4.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Membership:
 
 
 NOBODY = Membership("", ())
-"""In force without a configuration entry. A server with this membership waits until a cluster adds it."""
+"""Active without a configuration entry. A server with this membership waits until a cluster adds it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,19 +142,19 @@ class Contact:
 
 
 class MembershipHistory:
-    """The memberships of a log by index. Truncation brings the previous one back into force."""
+    """The memberships of a log by index. Truncation makes the previous one active again."""
 
     def __init__(self, index: int = 0, membership: Membership = NOBODY) -> None:
         self._indexes = [index]
         self._memberships = [membership]
         self.current = membership
-        """The membership in force: the newest in the log, committed or not (paper §6)."""
+        """The active membership: the newest in the log, committed or not (paper §6)."""
         self.current_index = index
         """The index of its entry; 0 if the log has none."""
 
     def at(self, index: int) -> Membership:
         """
-        Return the membership that was in force when `index` was the last entry.
+        Return the membership that was active when `index` was the last entry.
 
         If compaction has dropped it, return the oldest one that is left.
         """
@@ -169,7 +169,7 @@ class MembershipHistory:
         return self._memberships[max(0, bisect_right(self._indexes, index) - 1) :]
 
     def append(self, index: int, membership: Membership) -> None:
-        """Put the membership of the entry at `index` in force."""
+        """Activate the membership of the entry at `index`."""
         assert index > self._indexes[-1], (index, self._indexes[-1])
         self._indexes.append(index)
         self._memberships.append(membership)

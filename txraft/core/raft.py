@@ -247,7 +247,7 @@ class Raft:
 
     @property
     def membership(self) -> Membership:
-        """The membership in force: the newest in the log, committed or not."""
+        """The active membership: the newest in the log, committed or not."""
         return self.memberships.current
 
     @property
@@ -653,7 +653,7 @@ class Raft:
     def append(
         self, kind: EntryKind, commands: Sequence[bytes], term: int | None = None, time_ms: int | None = None
     ) -> int:
-        """Append to the log, and return the first new index. A configuration is in force at once."""
+        """Append to the log, and return the first new index. A configuration is active at once."""
         first_index = self.log.append(
             self.term if term is None else term,
             kind,

@@ -108,7 +108,7 @@ class KeyValuePlugin(Plugin):
             case Op.FLUSH:
                 return bytes([Op.FLUSH])
             case None:
-                # Servers stop at an entry that puts a later version in force.
+                # Servers stop at an entry that activates a later version.
                 return rng.randbytes(rng.randrange(9)).replace(bytes([Op.UPGRADE]), b"")
             case op:
                 return pack_keyed(op, key, value)

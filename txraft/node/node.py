@@ -859,7 +859,7 @@ class RaftNode(Service):
             self.replicas.applied(raft, run)
         elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
-        elif self._state.doubt_index:
+        elif self._state.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
             return False
@@ -879,7 +879,7 @@ class RaftNode(Service):
             self._note_leadership(raft)
         if self._changes.waiters:
             self._changes.note(raft)
-        # Before the peers: while this server catches up, an old membership is in force, which may know the other
+        # Before the peers: while this server catches up, an old membership is active, which may know the other
         # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
         assert self.belonging is not None
         if raft.memberships.current is not self.belonging.noted:

@@ -176,13 +176,13 @@ class Upgrades:
         if self._machine.version_in_force:
             # A recovered server doesn't wait for the empty ones that it adds. So its floor meets the new version.
             return not self.missing(raft) or (self._server.may_owe_floor and not raft.membership.learners)
-        # The log may put a version in force that this machine has yet to learn of.
+        # The log may activate a version that this machine has yet to learn of.
         return raft.applied_index >= self._earlier_index
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
         is_changing = self._version_proposer is leader or self.holds_commands
-        needed = _versions_in(self._server.identity.machine) if is_changing else self._in_force()
+        needed = _versions_in(self._server.identity.machine) if is_changing else self._active_versions()
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {
             server_id: why
@@ -190,8 +190,8 @@ class Upgrades:
             if machines.get(server_id) and (why := _why_too_old(_versions_in(machines[server_id]), needed))
         }
 
-    def _in_force(self) -> dict[str, int]:
-        """Return the versions in force, as `_versions_in` does."""
+    def _active_versions(self) -> dict[str, int]:
+        """Return the active versions, as `_versions_in` does."""
         parts = self._machine.parts_in_force if IMachineWithParts.providedBy(self._machine) else {}
         return {"": self._machine.version_in_force, **parts}
 
@@ -203,13 +203,13 @@ class Upgrades:
 
     @property
     def active_version(self) -> str:
-        """The versions in force, as in the id of a state machine: `2,mails=1`. Empty if there are none."""
+        """The active versions, as in the id of a state machine: `2,mails=1`. Empty if there are none."""
         if self._machine is None or not self._machine.version_in_force:
             return ""
-        return ",".join(f"{path}={version}".lstrip("=") for path, version in sorted(self._in_force().items()))
+        return ",".join(f"{path}={version}".lstrip("=") for path, version in sorted(self._active_versions().items()))
 
     def missing(self, raft: Raft) -> list[str]:
-        """Return the members that aren't known to have this server's version, if that isn't in force yet."""
+        """Return the members that aren't known to have this server's version, if that isn't active yet."""
         if self._machine is None or self._machine.upgrade is None:
             return []
         return [
@@ -217,11 +217,11 @@ class Upgrades:
         ]
 
     def outdated(self) -> list[str]:
-        """Return the members that are only known to have the version in force, or none at all."""
+        """Return the members that are only known to have the active version, or none at all."""
         if self._machine is None or self._server.raft is None:
             return []
-        in_force, machines = self._in_force(), self._machines(self._server.raft)
-        return [server_id for server_id, found in machines.items() if not found or _versions_in(found) == in_force]
+        active, machines = self._active_versions(), self._machines(self._server.raft)
+        return [server_id for server_id, found in machines.items() if not found or _versions_in(found) == active]
 
     def _machines(self, raft: Raft) -> dict[str, str]:
         """Return the id of each member's state machine. It is empty if this server hasn't met that member."""

@@ -53,7 +53,7 @@ _SEQUENCES = (list, Sequence)
 """`list` comes first, since the test for an abstract class is slow."""
 
 
-class Doubt(IntEnum):
+class Unconfirmed(IntEnum):
     """Why a state is unconfirmed. Of several causes, the highest counts."""
 
     NONE = 0
@@ -78,9 +78,9 @@ class State:
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
-    :ivar is_foreign: whether other code is active. See `txraft.node.deployments.rules`.
-    :ivar doubt: why the state is unconfirmed, if it is.
-    :ivar doubt_index: the first entry whose effect is unconfirmed; 0: none.
+    :ivar has_inactive_code: whether other code is active. See `txraft.node.deployments.rules`.
+    :ivar unconfirmed: why the state is unconfirmed, if it is.
+    :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
     :ivar is_trusted: the code is active and the state is confirmed.
     :ivar activations: the code that was active at `origin`, if there was any, and each later one.
     :ivar ignores_libraries: whether other versions of libraries count as the same code. Only a child sets this.
@@ -90,10 +90,10 @@ class State:
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
         """:param code: of a machine that has no attribute `code` for it. A migration changes that of a typed one."""
         self.code = self._code = code
-        self.changed_index = self.doubt_index = self.unchecked_index = 0
-        self.doubt, self.activations = Doubt.NONE, list[Activate]()
+        self.changed_index = self.unconfirmed_index = self.unchecked_index = 0
+        self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
         self.ignores_libraries = False
-        self.is_foreign, self.is_trusted = False, True
+        self.has_inactive_code, self.is_trusted = False, True
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
         self.elapsed_ms = self.origin = 0
@@ -122,7 +122,7 @@ class State:
     @property
     def awaits_versions(self) -> bool:
         """Whether this server's code is active, and the versions that come with it aren't yet."""
-        return not self.is_foreign and self.lacks_versions_of(self._comparisons.code)
+        return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
 
     @property
     def has_new_versions(self) -> bool:
@@ -136,16 +136,17 @@ class State:
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
         """Return whether a snapshot that ends at this entry would replace unconfirmed effects."""
-        return 0 < self.doubt_index <= snapshot_index and snapshot_index > self.origin
+        return 0 < self.unconfirmed_index <= snapshot_index and snapshot_index > self.origin
 
     def confirm(self) -> None:
         """The state is known to be what the active code has made."""
-        self.doubt, self.doubt_index = Doubt.NONE, 0
+        self.unconfirmed, self.unconfirmed_index = Unconfirmed.NONE, 0
         self._note_code()
 
-    def suspect(self, index: int, cause: Doubt) -> None:
+    def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
         """The state is unconfirmed from this entry on."""
-        self.doubt, self.doubt_index = max(self.doubt, cause), min(self.doubt_index or index, index)
+        self.unconfirmed = max(self.unconfirmed, cause)
+        self.unconfirmed_index = min(self.unconfirmed_index or index, index)
         self.is_trusted = False
 
     def restored(self, snapshot: Snapshot) -> None:
@@ -157,39 +158,40 @@ class State:
         if self.origin >= self.unchecked_index:
             self.unchecked_index = 0
         # Under release 0.4, this code may have filled new fields before the old class wrote the snapshot.
-        if active and not active.versions and not self.is_foreign and additions and additions.lacked_fields:
-            self.suspect(self.origin, Doubt.SOURCE)
+        if active and not active.versions and not self.has_inactive_code and additions and additions.lacked_fields:
+            self.mark_unconfirmed(self.origin, Unconfirmed.SOURCE)
 
     def _note_code(self) -> None:
         own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
         self.code = own if isinstance(own, Code) else self._code
         libraries = active.libraries if active is not None and self.ignores_libraries else self.libraries
-        self.is_foreign = active is not None and not active.is_of(self.fingerprint, libraries or {})
-        self.is_trusted = not (self.is_foreign or self.doubt)
+        self.has_inactive_code = active is not None and not active.is_of(self.fingerprint, libraries or {})
+        self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
         if additions is not None and additions.is_protected is (active is None):
             self.run(additions.protect, active is not None)
 
     def _note_change(self, run: EntryRun) -> None:
         self.changed_index = run.last_index
-        if self.is_foreign:
-            self._doubt_own_code(run.first_index)
+        if self.has_inactive_code:
+            self._mark_own_code_unconfirmed(run.first_index)
 
-    def _doubt_own_code(self, index: int) -> None:
+    def _mark_own_code_unconfirmed(self, index: int) -> None:
         active = self._comparisons.code
-        self.suspect(index, Doubt.LIBRARIES if active and active.fingerprint == self.fingerprint else Doubt.SOURCE)
+        has_same_source = active and active.fingerprint == self.fingerprint
+        self.mark_unconfirmed(index, Unconfirmed.LIBRARIES if has_same_source else Unconfirmed.SOURCE)
 
     def _note_activation(self, index: int, code: Activate) -> None:
         """The entry at `index` has activated code, which may claim earlier entries."""
         is_first, first_index = not self.activations, code.first_index
         self.activations.append(code)
-        if self.doubt_index >= first_index:
+        if self.unconfirmed_index >= first_index:
             self.confirm()
         self._note_code()
         if not is_first and first_index <= self.origin:
             # The snapshot has what the old code has made of these entries.
-            self.suspect(index, Doubt.SOURCE)
-        if self.is_foreign and self.changed_index >= first_index:
-            self._doubt_own_code(max(first_index, self.origin + 1))
+            self.mark_unconfirmed(index, Unconfirmed.SOURCE)
+        if self.has_inactive_code and self.changed_index >= first_index:
+            self._mark_own_code_unconfirmed(max(first_index, self.origin + 1))
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -226,14 +228,14 @@ class State:
         return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
 
     def _apply_command_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
-        was_foreign = self.is_foreign
+        had_inactive_code = self.has_inactive_code
         results = self._apply_commands(run.first_index, run.commands, run.time_ms, is_late)
         self.changed_index = run.first_index + len(results) - 1
         if self.code is not None:
             self._note_code()
         # An entry that chooses another class of a typed machine runs no command of either.
-        if was_foreign and self.is_foreign:
-            self._doubt_own_code(run.first_index)
+        if had_inactive_code and self.has_inactive_code:
+            self._mark_own_code_unconfirmed(run.first_index)
         return results
 
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:

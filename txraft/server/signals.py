@@ -86,7 +86,7 @@ class Reload:
     """
     Takes over the changes in raft.conf and in the files that it names.
 
-    :param config: the configuration that is in force.
+    :param config: the configuration that is active.
     :param read: reads the files again. Fires with the new `Config`, or fails with an `ExceptionGroup` of `ConfigError`.
     :param effects: what to do with the new `Config` for each key that needs no restart. May raise `ConfigError`.
     """

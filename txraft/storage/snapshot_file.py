@@ -18,7 +18,7 @@ big-endian.
     4        length of the log's checksums; from version 3 on
     ...      those checksums; see `txraft.core.chain.encode_marks`
     ...      cluster id, UTF-8
-    ...      the membership in force at the last entry, encoded as in the log, and the id of the state machine; see
+    ...      the active membership at the last entry, encoded as in the log, and the id of the state machine; see
              `txraft.core.machine_id.label`
 
 **Records**, any number of frames. The first byte says what the rest is:

@@ -56,7 +56,7 @@ SITUATIONS = {
     "M11": "a server was started with a wiped disk",
     "M13": "a membership change failed because a new server couldn't catch up",
     "M14": "a server voted for a candidate that it didn't know as a member, or didn't know that it is a voter itself",
-    "M15": "a leader was elected while a joint membership was in force",
+    "M15": "a leader was elected while a joint membership was active",
     "M16": "a server of another cluster was started in a member's place",
     "M18": "a snapshot arrived whose membership had already been replaced by a committed change",
     "M19": "a member's address was changed",

@@ -118,7 +118,7 @@ def _check_versions(session: Session, needed: int = 2) -> None:
     :raises WrongRequest: that version isn't active yet.
     """
     machine = session.context.machine
-    # A new cluster puts it in force before the first command.
+    # A new cluster activates its version before the first command.
     if 0 < machine.version_in_force < needed:
         outdated = session.context.host.outdated_servers()
         advice = f"upgrade {', '.join(outdated)}" if outdated else "try again soon"

@@ -40,14 +40,14 @@ class Op(IntEnum):
     CALL = 9  # fields: name, arguments
     WATCH = 10  # fields: keys
     TRANSACTION = 11  # fields: see `pack_transaction`
-    UPGRADE = 12  # one byte: the version of the machine that is in force from now on
+    UPGRADE = 12  # one byte: the version of the machine that is active from now on
     SET_EXPIRING = 13  # key, rest = uint64, after how many ms the key expires, then the value
     LIMIT = 14  # uint64: `kv_max_state_bytes` from now on; 0 is no limit
     MAX_STEPS = 15  # uint64: `kv_max_script_steps` from now on
 
 
 LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
-"""Servers with version 1 of the machine skip later commands. So all do until version 2 is in force, see `upgrade`."""
+"""Servers with version 1 of the machine skip later commands. So all do until version 2 is active, see `upgrade`."""
 
 
 class SetFlag(IntFlag):

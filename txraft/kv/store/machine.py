@@ -170,7 +170,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         if type(self).apply is KeyValueMachine.apply:
             alsoProvides(self, ISlicedMachine)
         self.applied_index = 0
-        # The commands of the version in force.
+        # The commands of the active version.
         self._appliers: dict[int, Callable[[KeyValueMachine, bytes], object]] = {}
         self._use_version(1)
         # The first index of the present batch, and its results up to now. They tell the index of the present command.
@@ -211,7 +211,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _upgrade(self, command: bytes) -> object:
         """
-        Put a version in force.
+        Activate a version.
 
         :raises WrongVersion: this server doesn't know that version.
         """

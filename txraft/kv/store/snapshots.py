@@ -27,7 +27,7 @@ from txraft.kv.store.lua_states import sha1_hex
 from txraft.kv.store.values import KEY_BYTES
 from txraft.kv.store.versions import check_version
 
-_MAGIC = re.compile(rb"txraft kv (\d)\n")  # with the version in force
+_MAGIC = re.compile(rb"txraft kv (\d)\n")  # with the active version
 _SNAPSHOT_HEAD = Struct(">QQ")  # last applied index, number of pairs
 _PAIR = Struct(">II")  # length of key, length of value
 _MAGIC_BYTES = 12
@@ -145,7 +145,7 @@ class Restoring:
     The attributes have what was restored.
 
     :param restored: called with this object when it is complete.
-    :ivar version: the version in force.
+    :ivar version: the active version.
     """
 
     def __init__(self, restored: Callable[[Restoring], None]) -> None:

@@ -20,7 +20,7 @@ from txraft.errors import WrongVersion
 from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.replicas.digests import Digester
-from txraft.node.state import Doubt, Restoring, State
+from txraft.node.state import Restoring, State, Unconfirmed
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Report, differing_parts
 
@@ -93,12 +93,12 @@ def replay(
     for run in runs:
         state.apply(run)
         alive()
-        if state.doubt is Doubt.LIBRARIES:
-            raise WrongVersion(f"other libraries were installed at entry {state.doubt_index}")
+        if state.unconfirmed is Unconfirmed.LIBRARIES:
+            raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
         if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
             _require_digest(state, order.expected, alive)
-    if state.doubt_index:
-        raise WrongVersion(f"the copy isn't the code that was active at entry {state.doubt_index}")
+    if state.unconfirmed_index:
+        raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
     return state
 
 

@@ -90,7 +90,7 @@ class Switching(Protocol):
 
     @property
     def is_old(self) -> bool:
-        """Whether an old class runs the entries, or may yet: the log has still to say which version is in force."""
+        """Whether an old class runs the entries, or may yet: the log has still to say which version is active."""
 
     @property
     def may_begin(self) -> bool:

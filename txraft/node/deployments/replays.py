@@ -23,7 +23,7 @@ from txraft.node.deployments.rules import Replay
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.confirmation import last_own_digest, unapplied
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import Doubt, State
+from txraft.node.state import State, Unconfirmed
 from txraft.seams import ISnapshotStore
 from txraft.sessions.comparisons import Activate
 
@@ -57,7 +57,7 @@ class Replays:
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if state.doubt is not Doubt.SOURCE or self.kept is None:
+        if state.unconfirmed is not Unconfirmed.SOURCE or self.kept is None:
             return Replay.NO
         return Replay.LACKS_LIBRARIES if self._lacks_libraries else Replay.NO if self.problem else Replay.POSSIBLE
 
@@ -77,9 +77,9 @@ class Replays:
         state, active = self._state, self._state.sessions.comparisons.code
         if active is None or not is_current:
             return
-        if state.is_foreign and active.fingerprint != self._probed[0]:
+        if state.has_inactive_code and active.fingerprint != self._probed[0]:
             self._begin_probe(active.fingerprint)
-        if not state.doubt and self.kept is not None:
+        if not state.unconfirmed and self.kept is not None:
             self._prune(raft, self.kept, active)
 
     def forget(self) -> None:
@@ -155,10 +155,10 @@ class Replays:
         if self._codes_from(first_index)[0].fingerprint == state.fingerprint:
             # This code's timers have left no mark.
             return first_index
-        doubt_index = max(first_index, state.doubt_index)
-        runs = raft.log.runs(first_index, doubt_index)
+        unconfirmed_index = max(first_index, state.unconfirmed_index)
+        runs = raft.log.runs(first_index, unconfirmed_index)
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
-        return next(calls, doubt_index)
+        return next(calls, unconfirmed_index)
 
     def _ended(self, outcome: object, code: Activate, ignores_libraries: bool) -> None:
         self._child, self.problem = None, ""

@@ -24,7 +24,7 @@ from txraft.node.peer_versions import Upgrades
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.replicas.confirmation import Confirmation, Result
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import Doubt, State
+from txraft.node.state import State, Unconfirmed
 from txraft.sessions.comparisons import Activate, encode
 
 CALM_S = 0.1
@@ -79,7 +79,7 @@ class Deployments:
     def is_proven(self) -> bool:
         """Whether this server is on standby, and a rollout may go on: it can take over, and another server serves."""
         raft = self._server.raft
-        if raft is None or not self._state.is_foreign:
+        if raft is None or not self._state.has_inactive_code:
             return False
         # The hand-over of a large state may take longer than a stop. The kept code then takes its place.
         can_take_over = self._replays.why_no_copy == "" if self._differs else self._was_compared
@@ -88,7 +88,7 @@ class Deployments:
     @property
     def holds_state(self) -> bool:
         """Whether to apply nothing: this server stops, and its last snapshot needs a confirmed state."""
-        return self.is_leaving and self._state.is_foreign and not self._state.doubt
+        return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
     @property
     def served_index(self) -> int:
@@ -138,9 +138,9 @@ class Deployments:
             level=level,
             fingerprint=state.fingerprint,
             libraries=state.libraries,
-            is_foreign=state.is_foreign,
-            doubt=state.doubt,
-            doubt_index=state.doubt_index,
+            has_inactive_code=state.has_inactive_code,
+            unconfirmed=state.unconfirmed,
+            unconfirmed_index=state.unconfirmed_index,
             awaits_versions=state.awaits_versions,
             has_new_versions=state.has_new_versions,
             served_index=self.served_index,
@@ -161,15 +161,15 @@ class Deployments:
     @property
     def _has_migrated(self) -> bool:
         """See `Facts`. This server has served under the active code, and has other code now."""
-        is_foreign = self._state.is_foreign and not self._state.doubt
-        return is_foreign and self._served_under is not None and self._served_under is self._table.code
+        has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
+        return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
     @property
     def _differs(self) -> bool:
         """See `Standing`. A new member has replayed calls from before the deployment, which say nothing about it."""
         state = self._state
-        is_differing = bool(state.doubt) and self._replicas.confirmation.result is Result.DIFFERS
-        return is_differing and state.is_foreign and not self._takes_snapshot
+        is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
+        return is_differing and state.has_inactive_code and not self._takes_snapshot
 
     @property
     def _takes_snapshot(self) -> bool:
@@ -184,8 +184,8 @@ class Deployments:
         last, active = self._replicas.confirmation.result, facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
         wish = "" if self._replicas.rebuild_index else rules.wish_of(facts, last, self._was_compared, needs_snapshot)
-        is_confirmed = not (facts.doubt or facts.is_quarantined)
-        serves = is_confirmed and not facts.is_foreign
+        is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
+        serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
         return Standing(
             fingerprint=facts.fingerprint,
@@ -213,7 +213,7 @@ class Deployments:
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
-        if not state.doubt:
+        if not state.unconfirmed:
             self._replays.forget()
         if state.is_trusted:
             self._served_index, self._served_under = facts.served_index, self._table.code
@@ -224,7 +224,7 @@ class Deployments:
         raft.holds_time = server.holds_commands or not may.count_time or server.may_owe_floor
         server.is_on_standby, server.is_unconfirmed = not may.serve, not may.lead
         self.is_busy = server.is_on_standby or (server.holds_commands and leader is not None)
-        self._needs_snapshot |= state.is_foreign or state.doubt > Doubt.DIGEST
+        self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST
         if server.is_on_standby and not was_on_standby:
             self._end_reads(self.refusal(raft))
         if held and not server.holds_commands:
@@ -255,7 +255,7 @@ class Deployments:
         if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
             return
         if step is Step.GO_ON:
-            has_libraries = facts.doubt is not Doubt.LIBRARIES
+            has_libraries = facts.unconfirmed is not Unconfirmed.LIBRARIES
             self._warn(
                 texts.other_digest(self._replicas.confirmation.parts) if has_libraries else texts.OTHER_LIBRARIES
             )
@@ -264,7 +264,7 @@ class Deployments:
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
         elif step is Step.CLAIM:
-            self._activate(leader, facts, facts.doubt_index)
+            self._activate(leader, facts, facts.unconfirmed_index)
         else:
             self._activate(leader, facts, 1 if facts.active is None else next_index)
         self._appended = leader, leader.raft.log.last_index
@@ -298,12 +298,12 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self._witnesses(raft) + ([] if self._state.doubt else [raft.server_id])
+        return self._witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
         """Return the servers that should lead among those of `confirmed`, since their code may become active."""
         raft = self._server.raft
-        return None if raft is None or not self._state.is_foreign else rules.majority(self._facts(raft))
+        return None if raft is None or not self._state.has_inactive_code else rules.majority(self._facts(raft))
 
     def require_successor(self, raft: Raft, change: Change) -> None:
         """:raises ChangeRefused: the change would take out the last voters with the active code."""
@@ -382,25 +382,25 @@ class Deployments:
     def _note_comparison(self) -> None:
         """Note whether the cluster has compared this standby. A check that it has replayed doesn't show that."""
         state, last = self._state, self._replicas.confirmation
-        if not state.doubt and last.result is Result.DIFFERS:
+        if not state.unconfirmed and last.result is Result.DIFFERS:
             self._replicas.confirmation = last = Confirmation()
         self._is_new &= not self._was_compared
         if last.result is Result.DIFFERS:
             self._was_compared = False
-        elif state.is_foreign and not self._server.is_replaying:
+        elif state.has_inactive_code and not self._server.is_replaying:
             is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            self._was_compared |= is_live or not state.doubt
+            self._was_compared |= is_live or not state.unconfirmed
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Say what this server needs. As a confirmed leader, give the others what they need."""
         state, standing = self._state, self._standing(raft, facts)
         self._standings.tell(raft, standing)
         is_stuck = facts.is_current and facts.replay is not rules.Replay.RUNNING and not rules.is_served(facts)
-        if not state.doubt or not (standing.wants == rules.SNAPSHOT or is_stuck):
+        if not state.unconfirmed or not (standing.wants == rules.SNAPSHOT or is_stuck):
             self._wanted_index = 0
         elif self._wanted_index <= state.origin:
             # Not again with each command, or no snapshot would ever be new enough.
-            self._wanted_index = max(state.changed_index, state.doubt_index, state.origin + 1)
+            self._wanted_index = max(state.changed_index, state.unconfirmed_index, state.origin + 1)
         is_sharing, is_serving = rules.next_step(facts) is Step.SHARE_STATE, state.is_trusted
         others = facts.others if isinstance(raft.role, Leader) and (is_sharing or is_serving) else {}
         needy = {name: each for name, each in others.items() if is_sharing or each.wants == rules.SNAPSHOT}

@@ -35,7 +35,7 @@ from msgspec import UNSET, Struct
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.node.replicas.confirmation import Result
-from txraft.node.state import Doubt
+from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate
 
 STANDING = b"\xc1"
@@ -88,7 +88,7 @@ class Replay(Enum):
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    All that one server knows. `State` explains `is_foreign` and the four fields after it.
+    All that one server knows. `State` explains `has_inactive_code` and the four fields after it.
 
     :ivar membership_index: the entry of the last change of the members.
     :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
@@ -116,9 +116,9 @@ class Facts(Struct, frozen=True, kw_only=True):
     level: int = 0
     fingerprint: str
     libraries: dict[str, str] = {}
-    is_foreign: bool = False
-    doubt: Doubt = Doubt.NONE
-    doubt_index: int = 0
+    has_inactive_code: bool = False
+    unconfirmed: Unconfirmed = Unconfirmed.NONE
+    unconfirmed_index: int = 0
     awaits_versions: bool = False
     has_new_versions: bool = False
     served_index: int = 0
@@ -201,9 +201,9 @@ MAY = {
 
 def stage_of(facts: Facts) -> Stage:
     """Return where a server is."""
-    if facts.doubt:
+    if facts.unconfirmed:
         return Stage.UNCONFIRMED if excuse_of(facts) is None else Stage.EXCUSED
-    if facts.is_foreign:
+    if facts.has_inactive_code:
         return Stage.STANDBY
     if facts.awaits_versions:
         return Stage.SWITCHING
@@ -232,14 +232,15 @@ def excuse_of(facts: Facts) -> Excuse | None:
     # Not `knows_voters`. A new leader would stop being fit to lead, and the leadership would go back and forth.
     if any(each.is_confirmed for each in facts.staying.values()):
         return None
-    may_activate = not facts.is_foreign or has_majority(facts)
+    may_activate = not facts.has_inactive_code or has_majority(facts)
     # A client may yet fetch the results, and new code drops its writes to additions while the old version is active.
     prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
     if may_activate and _is_unserved(facts) and not prefers_replay:
         return Excuse.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    if facts.doubt is Doubt.DIGEST or (facts.doubt is Doubt.LIBRARIES and _may_drop_libraries(facts)):
+    cause = facts.unconfirmed
+    if cause is Unconfirmed.DIGEST or (cause is Unconfirmed.LIBRARIES and _may_drop_libraries(facts)):
         return Excuse.SAME_SOURCE
     return Excuse.ACCEPTED if may_activate and facts.may_accept else None
 
@@ -250,7 +251,7 @@ def _is_unserved(facts: Facts) -> bool:
     # A removed server may have served until its removal.
     served = [facts.served_index, facts.membership_index]
     served += [facts.last_index if each.serves else each.served_index for each in facts.others.values()]
-    return facts.doubt_index > max(served)
+    return facts.unconfirmed_index > max(served)
 
 
 def _may_drop_libraries(facts: Facts) -> bool:
@@ -309,7 +310,9 @@ def majority(facts: Facts) -> list[str]:
     if found := _quorum_among(facts.membership, codes):
         return found
     # An unattended update may have given each host other libraries.
-    is_active_here = not facts.is_foreign or any(is_active(facts.active, each) for each in facts.staying.values())
+    is_active_here = not facts.has_inactive_code or any(
+        is_active(facts.active, each) for each in facts.staying.values()
+    )
     if is_active_here or not _may_drop_libraries(facts):
         return []
     return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
@@ -402,11 +405,11 @@ def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool
     :param was_compared: whether a check has compared it since it has caught up.
     :param needs_snapshot: its log is due to be compacted, which only a confirmed server can do.
     """
-    if not facts.doubt or facts.is_paused or facts.replay is Replay.RUNNING:
+    if not facts.unconfirmed or facts.is_paused or facts.replay is Replay.RUNNING:
         return ""
     leader = facts.others.get(facts.leader_id or "")
     is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
-    is_urgent = not facts.is_foreign or needs_snapshot or is_switch_near
+    is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
     if last is Result.DIFFERS:
         return SNAPSHOT if is_urgent else ""
     if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):

@@ -74,7 +74,7 @@ class Stopping:
         # A snapshot that had begun earlier lacks the last entries.
         for _ in range(2):
             changed_index = state.changed_index
-            if state.doubt_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
+            if state.unconfirmed_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
                 return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:

@@ -11,7 +11,7 @@ from txraft.fingerprint import Code
 from txraft.node.deployments import rules
 from txraft.node.deployments.rules import Facts, Replay
 from txraft.node.diagnosis.reason import Reason
-from txraft.node.state import Doubt
+from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate
 
 USUAL_ROLLOUT_S = 600.0
@@ -69,14 +69,14 @@ def reason_of(facts: Facts, found: Found) -> Reason:
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
     """Return why no server will serve without help; None if one soon will."""
-    has_code = not facts.is_foreign or any(rules.is_active(facts.active, each) for each in facts.voters.values())
+    has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
     if not has_code and not rules.majority(facts):
         return Reason("no_common_code", _no_majority(facts), is_out=True)
-    if not facts.doubt or any(each.is_confirmed for each in facts.voters.values()):
+    if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
         return None
     if rules.is_replay_expected(facts) or rules.excuse_of(facts):
         return None
-    if facts.doubt is Doubt.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
+    if facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
         return Reason("past_unconfirmed", _awaiting_libraries(facts, found), is_out=True)
     return Reason("past_unconfirmed", _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip("."))
 
@@ -110,14 +110,14 @@ def _standby(found: Found) -> str:
 
 
 def _confirming(facts: Facts, found: Found) -> str:
-    if facts.doubt is Doubt.DIGEST:
+    if facts.unconfirmed is Unconfirmed.DIGEST:
         return f"{_other_state(found.parts)} It gives clients no results until it has another server's state."
     if facts.replay is Replay.RUNNING and not rules.is_served(facts):
         return (
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with its copy of the old code. Commands wait until then."
         )
-    awaited = "its code is active" if not facts.doubt else "another server has confirmed its state"
+    awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
 
 

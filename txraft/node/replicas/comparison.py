@@ -43,7 +43,7 @@ from txraft.node.replicas.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.replicas.status import ComparisonStatus, alarm_of, describe_findings
 from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import Doubt, State
+from txraft.node.state import State, Unconfirmed
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
 
@@ -129,7 +129,7 @@ class Replicas:
     @property
     def is_unconfirmed(self) -> bool:
         """Whether this server's state may not be what the active code has made."""
-        return bool(self._state.doubt)
+        return bool(self._state.unconfirmed)
 
     @property
     def _findings(self) -> Findings | None:
@@ -164,7 +164,7 @@ class Replicas:
         ]
         alarm = self._own_alarm
         # No client has seen an unconfirmed state.
-        if (alarm is None and not indexes) or (self._state.doubt_index and not (alarm and alarm.parts)):
+        if (alarm is None and not indexes) or (self._state.unconfirmed_index and not (alarm and alarm.parts)):
             return succeed(None)
         return self._rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
@@ -182,13 +182,13 @@ class Replicas:
         """Entries of the kind CHECK were applied. Call this before the next entry changes the state."""
         self._note_quarantine(raft)
         # The digests of a cluster that this one was recovered from can still confirm a replay.
-        findings = self._table.last if self._state.doubt_index else self._findings
+        findings = self._table.last if self._state.unconfirmed_index else self._findings
         if findings is not None and (index := findings.current.at.index) >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
             is_replayed = index == self._state.unchecked_index and self._table.code is not None
             if not self.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
-                if is_replayed or self._state.doubt_index:
+                if is_replayed or self._state.unconfirmed_index:
                     self._confirming = Confirmation(index, is_live=not self._server.is_replaying)
                 self._digest(raft, index)
                 self._confirm(raft)
@@ -197,7 +197,7 @@ class Replicas:
         self._look_at = 0.0
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
-        if self._state.doubt_index:
+        if self._state.unconfirmed_index:
             return is_worth_a_digest(raft, findings)
         # A server that replays or catches up would digest its state many times, for checks that are over.
         is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
@@ -211,7 +211,7 @@ class Replicas:
         # A leader that holds commands also holds the reports that it would wait for.
         is_waiting = self._clock.seconds() < self._checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
         state = self._state
-        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting and bool(state.doubt))
+        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting and bool(state.unconfirmed))
         if found is None:
             return
         self._confirming = None
@@ -219,11 +219,11 @@ class Replicas:
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
         if found.result is Result.DIFFERS:
-            if not state.doubt:
+            if not state.unconfirmed:
                 self._log.warn(_OTHER_REPLAY, parts=", ".join(found.parts))
-            state.suspect(own.index, Doubt.DIGEST)
+            state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
             self.on_compared(raft)
-        if not state.doubt:
+        if not state.unconfirmed:
             return
         self.confirmation = attrs.evolve(found, is_live=begun.is_live)
         if found.result is Result.EQUAL:
@@ -347,7 +347,7 @@ class Replicas:
         if self._digesting or self._confirming or self.rebuild_index or raft.server_id not in current.check.members:
             return
         known, own = current.reports.get(raft.server_id), self._report
-        if own is not None and not own.problem and 0 < self._state.doubt_index <= own.index:
+        if own is not None and not own.problem and 0 < self._state.unconfirmed_index <= own.index:
             # An entry after the check has shown that this code wasn't the active one.
             own = None
         # A state that comes from a snapshot was never compared, whatever this server has reported before.
@@ -464,7 +464,7 @@ class Replicas:
     def restore_confirmed(self, raft: Raft) -> None:
         """Replace this server's unconfirmed state by its newest snapshot, which the leader or a child has made."""
         if not self.rebuild_index:
-            self._rebuilder.advance(raft, self._state.doubt_index, lambda: bool(self._state.doubt))
+            self._rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def hurry(self) -> None:
         """As the leader, check soon, whatever that costs: a server needs that to confirm its state."""
@@ -503,7 +503,9 @@ class Replicas:
             raft = self._server.leadership().raft
         except Refusal as refusal:
             return fail(refusal)
-        if why := self._why_no_checks(raft, self._findings) or (_UNCONFIRMED_LEADER if self._state.doubt_index else ""):
+        if why := self._why_no_checks(raft, self._findings) or (
+            _UNCONFIRMED_LEADER if self._state.unconfirmed_index else ""
+        ):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
         return self._propose(encode(self._check_entry(raft)), forward=False).addCallback(self._wait)
 
@@ -530,7 +532,7 @@ class Replicas:
         members, findings = _members(raft), self._findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
-        if self._state.doubt_index:
+        if self._state.unconfirmed_index:
             raise CheckRefused(_UNCONFIRMED_LEADER)
         if findings is not None and server_id in findings.changed:
             if keep:

@@ -1,5 +1,5 @@
 """
-Confirms a state that changed code has made, by the digest of a server whose state is beyond doubt.
+Confirms a state that changed code has made, by the digest of a server whose state is confirmed.
 
 The server pauses at a check, digests its state, and looks ahead in its log for the reports on that check. It serves no
 clients anyway, so nobody waits. A server reports a digest only for a confirmed state. So each digest in a log can

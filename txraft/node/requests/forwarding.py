@@ -300,7 +300,7 @@ class Forwarder:
             self._transport.send(receiver, message)
             self.has_news = True
 
-    def _patience(self, raft: Raft) -> float:
+    def _expiry_time(self, raft: Raft) -> float:
         """Return the time to compare deadlines with. A server that stops doesn't wait for a new leader."""
         if raft.patience.ticks:
             # The time went to a slow command, and the leader may still be in it.
@@ -349,12 +349,12 @@ class Forwarder:
 
     def expire(self, raft: Raft) -> None:
         """Fail the commands that have waited too long for a leader, for its answer, or for their commit."""
-        patience = self._patience(raft)
-        waiting, sent = self.outbox.expire(patience)
+        now = self._expiry_time(raft)
+        waiting, sent = self.outbox.expire(now)
         if self.outbox.is_overdue(self._clock.seconds()):
             sent += self._settle(raft)
         if not isinstance(raft.role, Leader):
-            self._proposals.expire(patience)
+            self._proposals.expire(now)
         for batch in sent:
             batch.fail(OutcomeUnknown(0, "the leader did not say whether it has appended it"))
         for batch in waiting:
@@ -489,7 +489,7 @@ class Forwarder:
     def request_reads(self, raft: Raft, is_new: bool) -> None:
         """Ask the leader for its read index, if `is_new` says that there are new reads, or if an answer may be lost."""
         reads, leader_id, now = self._reads, raft.leader_id, self._clock.seconds()
-        reads.expire(self._patience(raft), partial(self._server.not_leader, raft))
+        reads.expire(self._expiry_time(raft), partial(self._server.not_leader, raft))
         if leader_id is None or not reads.are_asked:
             return
         if not is_new and (leader_id, raft.term) == self._reads_asked_of and now < self._ask_reads_at:

@@ -247,7 +247,7 @@ class SnapshotKeeper:
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         raft, state = self._server.raft, self._state
         assert raft is not None
-        if state.doubt_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
+        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
         if state.unchecked_index:
             raise SnapshotRefused("this server has yet to compare its replay with its earlier digest")

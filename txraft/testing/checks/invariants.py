@@ -319,13 +319,13 @@ class _Seen:
     """
     What earlier checks have seen of one server.
 
-    `terms[i]` is the term of its log at index i. `in_force` is the membership that it used.
+    `terms[i]` is the term of its log at index i. `active` is the membership that it used.
     """
 
     def __init__(self) -> None:
         self.terms: list[int] = [0]
         self.configurations = no_configurations()
-        self.in_force: tuple[tuple[int, Membership], Membership] | None = None
+        self.active: tuple[tuple[int, Membership], Membership] | None = None
         self.term = 0
         self.commit_index = 0
         self.votes: dict[int, str] = {}
@@ -497,7 +497,7 @@ class ClusterInvariants:
     def _check_log(self, seen: _Seen, raft: Raft) -> None:
         log, base_index = raft.log, raft.log.base_index
         if self._is_unchanged(seen, log):
-            self._check_in_force(seen, raft)
+            self._check_active_membership(seen, raft)
             return
         if len(seen.terms) <= base_index or seen.terms[base_index] != log.base_term:
             # A snapshot has replaced the log.
@@ -525,7 +525,7 @@ class ClusterInvariants:
             seen.terms.append(term)
             if kind is EntryKind.CONFIGURATION:
                 self._check_configuration(seen.configurations, raft, at)
-        self._check_in_force(seen, raft)
+        self._check_active_membership(seen, raft)
 
     @staticmethod
     def _is_unchanged(seen: _Seen, log: Log) -> bool:
@@ -552,14 +552,14 @@ class ClusterInvariants:
         require(not violation, violation or "", raft.server_id, index, before, configurations[-1])
 
     @staticmethod
-    def _check_in_force(seen: _Seen, raft: Raft) -> None:
+    def _check_active_membership(seen: _Seen, raft: Raft) -> None:
         """Check that a server uses the newest membership in its log, committed or not. Paper §6."""
         newest, membership = seen.configurations[-1], raft.membership
-        if seen.in_force is None or seen.in_force[0] is not newest or seen.in_force[1] is not membership:
+        if seen.active is None or seen.active[0] is not newest or seen.active[1] is not membership:
             found = raft.memberships.current_index, membership
             if found != newest:
                 broken("a server uses another membership than its log's newest", raft.server_id, found, newest)
-            seen.in_force = newest, membership
+            seen.active = newest, membership
 
     def _check_leader(self, seen: _Seen, raft: Raft) -> None:
         if not isinstance(raft.role, Leader):
@@ -653,7 +653,7 @@ class ClusterInvariants:
             has_it = any(log.durable_index >= index and log.term(index) == raft.log.term(index) for log in logs)
             return index if has_it else 0
 
-        # A later membership also decides on earlier entries, since it is in force as soon as it is appended.
+        # A later membership also decides on earlier entries, since it is active as soon as it is appended.
         reached = max(committed_index(one, partial(durable, one)) for one in raft.memberships.since(index))
         require(reached >= index, "committed without a durable quorum", raft.server_id, index)
 

@@ -320,9 +320,9 @@ class Cluster:
         assert term is not None, (index, log.base_index)
         holders = [other for other, log in others.items() if log.durable_index >= index and log.matches(index, term)]
         # A server that is behind may still use an old membership.
-        in_force = [raft.membership for raft in [*self._rafts.values(), self._recovered(server_id)]]
+        active = [raft.membership for raft in [*self._rafts.values(), self._recovered(server_id)]]
         return self.is_quorum(holders) and all(
-            is_quorum(membership, holders) for membership in in_force if membership.voters
+            is_quorum(membership, holders) for membership in active if membership.voters
         )
 
     def is_quorum(self, server_ids: Sequence[str]) -> bool:
@@ -546,7 +546,7 @@ def _term(node: RaftNode) -> int:
 
 
 MEMBERSHIP = "membership"
-"""What `Moments` reports instead of a role when a leader has put a new membership in force."""
+"""What `Moments` reports instead of a role when a leader has activated a new membership."""
 
 
 class Moments:
