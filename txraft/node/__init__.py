@@ -18,8 +18,9 @@ calls, messages and syncs.
   within the flush, if the last write was that quick. An embedded server never waits, since the loop isn't its own.
 - Work is sliced by time. The speed of the last call of `apply` gives the size of the next one, and an `ISlicedMachine`
   stops by itself.
-- Old objects are frozen, so that Python's garbage collector doesn't pause a large state (`collector`).
-- A pause of the process counts as three ticks at most, and the server reads what has arrived between them.
+- Old objects are frozen, so that Python's garbage collector doesn't pause a server with a large state (`collector`).
+- A pause of the process counts as three ticks at most. Between these ticks, the server reads the messages that have
+  arrived, so it doesn't mistake its own pause for a silent leader.
 """
 
 from txraft.core.change import Change

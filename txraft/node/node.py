@@ -1,16 +1,17 @@
 """
 RaftNode: one server of a cluster.
 
-The core (`txraft.core`) decides, and the node carries out what it says. Every input changes memory only. A flush then
-does all the work of a turn: it sends messages, begins the next disk write, applies entries and answers clients.
+The core (`txraft.core`) decides, and the node does the I/O. An input, such as a message, changes only memory. A *flush*
+then does the resulting work: it sends messages, begins the next disk write, applies entries and answers clients.
 
-Proposals and reads arm a flush for the end of the reactor's turn, so that one flush carries all of them. Messages,
-ticks and finished writes flush at once, because other servers wait for the answer. What arrives during a disk write
-becomes the next batch.
+Proposals and reads schedule a flush for the end of the reactor turn, so that they all share one. Messages, ticks and
+finished writes flush at once, because other servers wait for the answer. Entries that arrive during a disk write become
+the next batch.
 
-A lone request needs several flushes on each server, so they must be cheap. Each flush notes the changes of the core.
-Beyond that, it only calls the parts that say that they have work. What can wait for a tick is a chore: deadlines,
-compaction and free space. The first flush after a tick, or after a change of the leader, does the chores.
+A single request needs several flushes on each server, so flushes must be cheap. Each flush checks what has changed in
+the core. Beyond that, it only calls the components that say that they have work. Work that can wait for a tick is a
+*chore*: checking deadlines, compaction and free space. The first flush after a tick, or after a change of the leader,
+does the chores.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 
 LONE_ENTRIES = 4
-"""A leader with at most this many uncommitted entries has nothing better to do than to wait for its disk."""
+"""With at most this many uncommitted entries, a leader may block briefly for its disk write, to save a flush."""
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -109,8 +110,8 @@ class RaftNode(Service):
 
     :ivar raft: the core; None before the start.
     :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
-    :ivar logins: set by the service for clients; None if it doesn't ask them who they are.
-    :ivar checks: functions that tell what else is wrong with this server. Append yours.
+    :ivar logins: authenticates clients. The service for clients sets it; None if clients need no login.
+    :ivar checks: functions that report further problems of this server, as `Reason` objects. Append yours.
     :ivar on_report: called with the sender and the payload of each `Report` of another server.
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
@@ -176,7 +177,7 @@ class RaftNode(Service):
         self._failed: Deferred[FatalError] = Deferred()
 
     def _make_readers(self, forker: IForker | None) -> None:
-        """Make the parts for slow queries, watches and stale reads."""
+        """Create the components for slow queries, watches and stale reads."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
         self._reads.finish = slow.finish
@@ -186,7 +187,7 @@ class RaftNode(Service):
         )
 
     def _make_keepers(self, forker: IForker | None) -> None:
-        """Make the parts that look after versions, snapshots, replicas and the leadership."""
+        """Create the components that manage versions, snapshots, replicas and the leadership."""
         server, state, store = self._server, self._state, self._store
         self.upgrades = upgrades = Upgrades(server, self.machine)
         self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
@@ -304,7 +305,7 @@ class RaftNode(Service):
         Fails like `propose`, and with:
 
         - `SessionExpired`: open another session.
-        - `AnswerNotKept`: the result can't be had any more. See `txraft.sessions.results`.
+        - `AnswerNotKept`: the result is no longer available. See `txraft.sessions.results`.
         - `Overloaded`, if `sequence` is `max_session_answers` or more ahead of `lowest`.
 
         :param lowest: the lowest sequence whose answer the client still wants, from 1 to `sequence`.
@@ -318,8 +319,8 @@ class RaftNode(Service):
         """
         Replicate several commands like `propose_in_session`, next to each other in the log.
 
-        Fires with the list of their results. A `Failure` in it concerns only its command. If none was replicated, or if
-        that is unknown, this fails.
+        Fires with the list of their results. A `Failure` in the list concerns only its own command. The Deferred fails
+        if none of the commands was replicated, or if their outcome is unknown.
         """
         longest = max([len(entry.command) for entry in entries])
         return self.propose_session_entries([entry.encode() for entry in entries], longest, forward)
@@ -352,8 +353,8 @@ class RaftNode(Service):
         """
         Query the state machine linearizably: the answer reflects every write that was acknowledged before this call.
 
-        If another server leads, this server asks it how much of the log the answer must reflect, and answers from its
-        own state machine. A learner does so, too.
+        If another server leads, this server asks the leader up to which entry it must apply the log. It then answers
+        from its own state machine. A learner does so, too.
 
         Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped`, or with the exception that the machine's
         `query` raised. A read can always be repeated. A server in quarantine or on standby fails with `Quarantined`.
@@ -375,7 +376,7 @@ class RaftNode(Service):
         """
         Fire when this server has applied every write that was acknowledged before this call. Fails like `read`.
 
-        This is for the table of users. It also works while the machine's state may give no results.
+        Use this before reading the table of users. Unlike `read`, it also works on standby and in quarantine.
         """
         return self._intake.read((), True, True, needs_state=False)
 
@@ -431,7 +432,7 @@ class RaftNode(Service):
         """
         Transfer the leadership to another voter. Fires when that server leads. Proposals wait until then.
 
-        For ten minutes, no server takes the leadership from that one for its `leader_priority`.
+        For the next ten minutes, a server with a higher `leader_priority` doesn't take the leadership back.
 
         Fails with `NotLeader`, `ChangeRefused` or `Stopped` if nothing was done, else with `ChangeFailed` or
         `HandOverFailed`.
@@ -449,7 +450,8 @@ class RaftNode(Service):
 
     def _begin_change(self, raft: Raft) -> None:
         self._server.arm_flush()
-        # Earlier proposals come first in the log. Update the time, or their leases would end up to one tick early.
+        # Append earlier proposals before the change. Update the time first, or their leases would expire up to one tick
+        # early.
         self._set_time(raft)
         self.upgrades.propose(raft)
         self._intake.append_proposals(raft)
@@ -555,8 +557,8 @@ class RaftNode(Service):
         """
         Answer pending requests, take a snapshot of a user's machine, and close network and disk. Fires after that.
 
-        The first and the last step take at most `stop_timeout`, as a disk may never answer. A proposal that is still
-        pending then fails with `OutcomeUnknown`.
+        Answering and closing each take at most `stop_timeout`, since a disk may never answer. A proposal that is still
+        pending after that time fails with `OutcomeUnknown`.
         """
         Service.stopService(self)
         if self._server.phase is Phase.NEW:
@@ -591,7 +593,8 @@ class RaftNode(Service):
                 self.on_failing(failure)
         self._server.enter(Phase.FAILED)
         if failure is not error or isinstance(error, MachineError):
-            # Other messages say all. The cause of a machine's exception has the traceback into the machine.
+            # Our other errors need no traceback. For a `MachineError`, log its cause, whose traceback leads into the
+            # user's code.
             self._log.failure("this server stops: {why}", Failure(error.__cause__ or error), why=str(failure))
         self._end_pending(str(failure))
         self._close().addCallback(lambda _: self._failed.callback(failure))
@@ -618,7 +621,7 @@ class RaftNode(Service):
             lambda: self._changes.end(why, stopped),
             lambda: self.belonging.end(stopped) if self.belonging else None,
         ):
-            # The other requests must end, too, and network and disk must be closed.
+            # If one step fails, the other requests must still end, and network and disk must still be closed.
             with self._log.failuresHandled("cannot end all pending requests"):
                 end()
 
@@ -666,7 +669,7 @@ class RaftNode(Service):
         except Exception as error:
             self.fail_with(error)
         finally:
-            # An armed flush comes at the end of this turn. It takes the gathered proposals along.
+            # If a flush is already scheduled for the end of this turn, wait for it: it also includes new proposals.
             if (raft.has_news or self._forwarder.has_news) and not self._server.is_flush_armed:
                 self._flush(is_time_set=True)
 
@@ -703,7 +706,7 @@ class RaftNode(Service):
             self.stale_reads.tick(raft)
         except Exception as error:
             self.fail_with(error)
-        # A follower mostly only counts ticks, and flushes at the leader's next message, or when it campaigns.
+        # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
         awaits_help = self._forwarder.outbox or (self._has_requests and not isinstance(raft.role, Leader))
         if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_room.is_due(raft):
             self._flush()
@@ -717,7 +720,8 @@ class RaftNode(Service):
         """
         Schedule the next tick. If the last one was late, up to `MAX_MADE_UP_TICKS` follow at once.
 
-        Each of them has a reactor turn of its own. So the server reads what has arrived before it counts on.
+        Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
+        before it counts further towards a timeout.
         """
         now, tick_s = self._clock.seconds(), self.settings.tick_s
         self._tick_due = max(self._tick_due, now - MAX_MADE_UP_TICKS * tick_s) + tick_s
@@ -766,7 +770,7 @@ class RaftNode(Service):
             self._server.arm_flush()
 
     def _advance(self, raft: Raft) -> Ready:
-        """Give the core the requests that are due, and send what it then has to say."""
+        """Give the core the pending proposals and reads, send the core's messages, and return its other output."""
         self._note_changes(raft)
         proposals, reads, forwarder = self._proposals, self._reads, self._forwarder
         if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
@@ -794,7 +798,7 @@ class RaftNode(Service):
         return ready
 
     def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
-        """Look after disk and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
+        """Check free space and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
         self._disk_room.note(raft)
         self.snapshots.carry_out(raft, lacking)
         limit = self.snapshots.limit
@@ -802,7 +806,7 @@ class RaftNode(Service):
         raft.set_room(for_commands=not is_refusing, for_entries=not limit.is_held)
 
     def _write(self, raft: Raft, persist: Persist) -> bool:
-        """Begin a write. Return whether it is durable already. Otherwise, its end calls for another flush."""
+        """Begin a disk write, and return whether it is durable already. If it isn't, `_written` goes on later."""
         self._is_beginning_write, self._is_written = True, False
         written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
         written.addCallbacks(self._written, self._not_written)
@@ -853,7 +857,7 @@ class RaftNode(Service):
             self._server.arm_flush()
 
     def _applied(self, raft: Raft, run: EntryRun) -> bool:
-        """Return whether to apply no further entry now."""
+        """React to a run of entries that was just applied. Return whether applying must pause after it."""
         is_trusted = self._state.is_trusted
         if run.kind is EntryKind.CHECK:
             self.replicas.applied(raft, run)
@@ -874,13 +878,19 @@ class RaftNode(Service):
     # -- what has changed since the last flush
 
     def _note_changes(self, raft: Raft) -> None:
-        """Never skip this: the cluster's id must be stored before the next write, and links must follow the log."""
+        """
+        React to changes in the core: of role, term, leader and membership.
+
+        No flush may skip this. The cluster's id must be stored before the next write, and the links must match the
+        membership in the log.
+        """
         if raft.role is not self._role:
             self._note_leadership(raft)
         if self._changes.waiters:
             self._changes.note(raft)
-        # Before the peers: while this server catches up, an old membership is active, which may know the other
-        # servers by earlier data directories. Within one cluster, that is no reason to close the connection.
+        # Store the cluster's id before updating the links. While this server catches up, an old membership is active,
+        # which may list the peers with earlier data directories. The transport tolerates that only between servers of
+        # the same cluster.
         assert self.belonging is not None
         if raft.memberships.current is not self.belonging.noted:
             self.belonging.note()
@@ -900,7 +910,8 @@ class RaftNode(Service):
         self.deployments.note(raft)
         if isinstance(before, Leader):
             self._peer_disks.note_followers(before)
-            # Entries up to here are applied soon, and answered then. The rest may wait for a disk that never answers.
+            # Proposals up to this index stay pending, since their entries are applied soon. Later ones fail now: they
+            # might wait for a disk that never answers.
             kept_index = min(raft.commit_index, raft.log.durable_index)
             self._proposals.end("the leadership ended before the entry was committed and durable", kept_index)
             self._reads.leadership_ended(kept_index, self._server.not_leader(raft))
@@ -908,7 +919,9 @@ class RaftNode(Service):
             self._forwarder.leadership_began(raft.term)
 
     def snapshot_replaced_log(self) -> None:
-        """A leader's snapshot has replaced this server's log: it may or may not hold what this server proposed."""
+        """
+        Fail pending proposals, because the leader's snapshot has replaced the log and may or may not include them.
+        """
         self._proposals.end("a snapshot replaced the log", kept_index=0)
 
 

@@ -62,7 +62,7 @@ class Unconfirmed(IntEnum):
     LIBRARIES = 2
     """The active source has applied an entry, but with other versions of libraries."""
     SOURCE = 3
-    """Other source has applied an entry."""
+    """Source that wasn't the active source has applied an entry."""
 
 
 class State:
@@ -77,18 +77,22 @@ class State:
     :ivar extras: see `MachineExtras`.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
-    :ivar changed_index: the last entry that this process has given to that code; 0: none since the snapshot.
-    :ivar has_inactive_code: whether other code is active. See `txraft.node.deployments.rules`.
+    :ivar changed_index: the last entry that this process has passed to `code`; 0: none since the snapshot.
+    :ivar has_inactive_code: whether `code` differs from the active code. See `txraft.node.deployments.rules`.
     :ivar unconfirmed: why the state is unconfirmed, if it is.
     :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
-    :ivar is_trusted: the code is active and the state is confirmed.
+    :ivar is_trusted: whether `code` is active and the state is confirmed.
     :ivar activations: the code that was active at `origin`, if there was any, and each later one.
     :ivar ignores_libraries: whether other versions of libraries count as the same code. Only a child sets this.
-    :ivar unchecked_index: a check at which a replay has yet to be compared with this server's earlier digest; 0: none.
+    :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
+        that this server had there before its restart. 0: no such comparison is pending.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
-        """:param code: of a machine that has no attribute `code` for it. A migration changes that of a typed one."""
+        """
+        :param code: the machine's code, unless the machine has an attribute `code`. A typed machine has one, since a
+            migration changes its code.
+        """
         self.code = self._code = code
         self.changed_index = self.unconfirmed_index = self.unchecked_index = 0
         self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
@@ -111,12 +115,12 @@ class State:
 
     @property
     def fingerprint(self) -> str:
-        """That of `code`."""
+        """The fingerprint of `code`; `UNKNOWN_CODE` if there is none."""
         return self.code.fingerprint if self.code else UNKNOWN_CODE
 
     @property
     def libraries(self) -> dict[str, str]:
-        """Those of `code`."""
+        """The versions of the libraries that `code` uses, by name."""
         return self.code.libraries if self.code else {}
 
     @property
@@ -126,12 +130,12 @@ class State:
 
     @property
     def has_new_versions(self) -> bool:
-        """Whether other versions are active than those of this server's class."""
+        """Whether the versions of this server's class differ from the active versions."""
         own = self.extras.class_versions
         return bool(own) and self.extras.versions() not in ({}, own)
 
     def lacks_versions_of(self, code: Activate | None) -> bool:
-        """Return whether `code` names the versions of this server's class, and others are active."""
+        """Return whether `code` names the versions of this server's class, but they aren't active yet."""
         return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
@@ -139,18 +143,18 @@ class State:
         return 0 < self.unconfirmed_index <= snapshot_index and snapshot_index > self.origin
 
     def confirm(self) -> None:
-        """The state is known to be what the active code has made."""
+        """Mark the state as confirmed: it is known to be what the active code has made."""
         self.unconfirmed, self.unconfirmed_index = Unconfirmed.NONE, 0
         self._note_code()
 
     def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
-        """The state is unconfirmed from this entry on."""
+        """Mark the state as unconfirmed from this entry on. An earlier index and a higher cause are kept."""
         self.unconfirmed = max(self.unconfirmed, cause)
         self.unconfirmed_index = min(self.unconfirmed_index or index, index)
         self.is_trusted = False
 
     def restored(self, snapshot: Snapshot) -> None:
-        """The machine and the sessions have got the state of this snapshot."""
+        """Call this after the machine and the sessions were restored from this snapshot."""
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
         active, additions = self._comparisons.code, self.extras.txraft_additions
         self.activations = [] if active is None else [active]
@@ -181,14 +185,14 @@ class State:
         self.mark_unconfirmed(index, Unconfirmed.LIBRARIES if has_same_source else Unconfirmed.SOURCE)
 
     def _note_activation(self, index: int, code: Activate) -> None:
-        """The entry at `index` has activated code, which may claim earlier entries."""
+        """Note that the entry at `index` has activated `code`, from `code.first_index` on. That may be in the past."""
         is_first, first_index = not self.activations, code.first_index
         self.activations.append(code)
         if self.unconfirmed_index >= first_index:
             self.confirm()
         self._note_code()
         if not is_first and first_index <= self.origin:
-            # The snapshot has what the old code has made of these entries.
+            # The activation covers entries that are in the snapshot, and the old code has applied those.
             self.mark_unconfirmed(index, Unconfirmed.SOURCE)
         if self.has_inactive_code and self.changed_index >= first_index:
             self._mark_own_code_unconfirmed(max(first_index, self.origin + 1))
@@ -233,7 +237,8 @@ class State:
         self.changed_index = run.first_index + len(results) - 1
         if self.code is not None:
             self._note_code()
-        # An entry that chooses another class of a typed machine runs no command of either.
+        # The entry that switches a typed machine to another class runs no command. So the state is unconfirmed only if
+        # the code was inactive both before and after.
         if had_inactive_code and self.has_inactive_code:
             self._mark_own_code_unconfirmed(run.first_index)
         return results
@@ -251,12 +256,14 @@ class State:
         """Tell the machine the time of the entries that come next."""
         self.elapsed_ms = run.elapsed_ms
         try:
-            # Time alone doesn't call for a check. Otherwise, the entries of one check would call for the next.
+            # The passing of time makes the last check stale only if a timer fires. Otherwise, the entries of one check
+            # would cause the next check.
             if run.kind not in _CALLS or not self._comparisons.is_stale:
                 is_due = (due_ms := self.next_timer_ms) is not None and due_ms <= run.elapsed_ms
                 is_due = is_due or self.is_due_by_day(run.time_ms)
                 self._comparisons.is_stale |= is_due
-                # A no-op that tells the time is for a timer of the leader's code, which this code may lack.
+                # The leader appends a no-op with a new time when a timer of its code is due. This server's code may
+                # lack that timer, so count the entry as a change.
                 if is_due or run.kind is EntryKind.NOOP:
                     self._note_change(run)
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
@@ -308,11 +315,13 @@ class State:
                 if outcome is CARRY_OUT:
                     admitted.append(entry)
                     continue
-            # This entry is a gap. The commands of one call have no gap between them.
+            # One call of the machine takes only consecutive entries, and this entry isn't among them. So apply the
+            # commands that were admitted so far.
             self._apply_admitted(run, admitted, results)
             results.append(self._apply_alone(entry, index, run) if outcome is PENDING else outcome)
             if type(entry) is SessionPack:
-                # The size of a run was chosen by the speed of earlier entries, and a pack is as slow as many.
+                # The run's length was chosen from the speed of earlier entries. But one pack has many commands, so
+                # check the time after each pack.
                 if is_late is not None and is_late():
                     return results
                 has_room = table.has_room(run.last_index - index)
@@ -322,7 +331,7 @@ class State:
     def _apply_alone(
         self, entry: Opening | SessionCommand | KeyedCommand | UserChange, index: int, run: EntryRun
     ) -> object:
-        """Apply an entry of the kind SESSION, and return its result. All earlier entries have theirs."""
+        """Apply one entry of the kind SESSION, and return its result. All earlier entries must have been applied."""
         table = self.sessions
         if isinstance(entry, Opening):
             return table.open(index, entry)
@@ -357,10 +366,11 @@ class Applier:
     """
     Gives committed entries to the state, and the results to the proposals that wait for them.
 
-    It learns how fast the state is, and so how many entries fit into a slice.
+    It measures how fast entries are applied, to know how many fit into one slice of time.
 
     :ivar is_paused: whether the slice of this turn is over.
-    :ivar watch: marks the entries of the replay after a start. None: there is none, or it is over.
+    :ivar watch: records which entries are being replayed after a start, in case one of them kills the process. None:
+        there is no replay, or it is over.
     """
 
     def __init__(
@@ -422,7 +432,8 @@ class Applier:
                     self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
                 must_stop = self._on_applied(raft, run)
-                # Also without results: an entry of the leader's may have replaced one that a proposal waits for.
+                # Call this even without results: another leader's entry may have replaced one that a proposal waits
+                # for.
                 self._proposals.answer(run, results)
                 if is_cut or must_stop or is_late():
                     self.is_paused = True
@@ -466,7 +477,7 @@ Restore = Callable[[], None]
 @inlineCallbacks
 def prepare(store: ISnapshotStore, state: State, snapshot: Snapshot) -> Generator[Deferred[Any], Any, Restore]:
     """
-    Read a snapshot and prepare `state` for it, one chunk in a turn. Fires with the function that makes it the state.
+    Read a snapshot, one chunk in each reactor turn. Fires with a function that makes the snapshot the state.
 
     Until that function is called, the state is unchanged and stays in use. Both are in memory meanwhile. The function
     raises `MachineError` if the machine can't be restored, and `FatalError` if the sessions can't be read.

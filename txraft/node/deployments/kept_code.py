@@ -28,11 +28,11 @@ from txraft.sessions.comparisons import Report, differing_parts
 @attrs.frozen
 class Replay:
     """
-    An order to apply entries with the code that was active at them.
+    Instructions for a child process: apply entries with the code that was active at them.
 
     :ivar fingerprint: of that code.
     :ivar snapshot: the state before the first entry; None: the initial state.
-    :ivar meta: what the new snapshot stands for. Its `last_index` is the last entry to apply.
+    :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
     :ivar expected: this server's last digest among these entries; None if there is none.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
     """
@@ -56,7 +56,7 @@ class IKeptCode(Interface):
         """Return whether a copy has this code. It is called in each tick, so it must not touch the disk."""
 
     def keep_only(fingerprints: Collection[str]) -> None:
-        """Delete the copies that have none of these codes, in the background. That of this start always stays."""
+        """Delete the copies that have none of these codes, in the background. The running code's copy always stays."""
 
     def probe(fingerprint: str) -> Deferred[None]:
         """Fire when a child has imported this code, and has made a machine with it."""

@@ -3,12 +3,12 @@ Switches a cluster from an old class to a new one. `txraft.typed.versions.migrat
 they do.
 
 The leader appends the first entry when all members offer the same migration, and holds commands back from then on. Each
-member migrates its state in a forked child, and reads the result in slices. So it goes on with heartbeats and queries,
-and a method that never returns can be killed. The leader ends the attempt with a switch only if all members have the
+member migrates its state in a forked child, and reads the result in slices. So the member still handles heartbeats and
+queries, and can kill a method that never returns. The leader switches to the new class only if all members have the
 same result. Otherwise, the old class goes on.
 
-Members tell each other where they stand in a `Note`. A lost or outdated note can delay a switch, and do nothing worse:
-a result is about one entry of the log.
+Members report their progress to each other in a `Note`. A lost or old note can only delay a switch. It can't cause a
+wrong one, since each result names the entry of the log that it belongs to.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ NOTE = b"\xc0"
 NOTE_S = 0.5
 """A server repeats its note after this time."""
 SILENCE_S = 3.0
-"""A note counts for this long. So commands wait no longer for a member that has failed in the middle."""
+"""A received note is valid for this long. This also limits how long commands wait for a member that has failed."""
 MAX_PAUSE_S = 60.0
-"""After an attempt that a member has left, the next one waits for a second. That doubles up to this."""
+"""The longest pause between attempts. If a member drops out of one, the pause begins at 1 s and doubles."""
 MAX_LAG = 1000
-"""A member that has more entries to apply isn't ready, since commands would wait for it."""
+"""A member with more unapplied entries than this isn't ready to migrate, since commands would wait for it."""
 MAX_FORKS = 3
 REFORK_S = 5.0
-"""A server forks so often for one attempt, if its children die within this time."""
+"""If a child dies within this time after the attempt began, the server forks again, up to `MAX_FORKS` in all."""
 
 
 class Attempt(Protocol):
@@ -120,12 +120,13 @@ class Switching(Protocol):
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    Where one member stands.
+    One member's progress with migrations.
 
     :ivar asks: whether it has old classes. Then it needs the notes of the others, also of those that have none.
     :ivar is_ready: whether it could begin to migrate at once.
     :ivar index: the pending entry. `digest` and `problem` are those of its attempt.
-    :ivar clean_index: the last switch, if the member neither starts from nor sends anything that is older; else -1.
+    :ivar clean_index: the entry of the last switch, if the member's snapshot and log no longer need the old class; else
+        -1.
     """
 
     offer: str = ""
@@ -200,7 +201,7 @@ class Migrations:
             self._work.release()
             self._work = None
         self._pending = switching.pending_index, self._clock.seconds()
-        # Commands have waited.
+        # Commands may have been held back during the migration.
         self._server.arm_flush()
         if switching.pending_index and (attempt := switching.attempt()) is not None:
             _log.info("the {title} begins; commands wait until it has ended", title=switching.title)
@@ -211,7 +212,7 @@ class Migrations:
         if index != self._switched_index:
             self._switched_index = index
             self._snapshots.keep_nothing_before(index)
-        # On standby, the new code has yet to become active. One snapshot after that serves both.
+        # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
         if raft.log.base_index < index and self._server.can_serve and not self._server.is_on_standby:
             self._snapshots.take_unless_kept(index)
 
@@ -336,7 +337,7 @@ class Migrations:
             yield Reason("old_class_needed", sentence, grace_s=math.inf)
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
-        # While a correction or a rollback is on its way through the cluster, the failure is no news.
+        # Don't report the failure while the members' code differs: a correction or a rollback is being deployed.
         is_changing = any(note and note.offer != switching.offer for note in self._members(raft).values())
         if switching.problem and not is_changing:
             return Reason("migration_failed", _failed(switching), private=private_in_migration(switching.problem))
@@ -389,7 +390,7 @@ class _Work:
         self._child.cancel()
 
     def release(self) -> None:
-        """Cancel, and free the memory. To free a large state at once would take as long as an election timeout."""
+        """Cancel, and free the memory in steps. Freeing a large state at once could outlast an election timeout."""
         self.cancel()
         self._take(self._attempt.release())
 

@@ -1,4 +1,4 @@
-"""One server's part in a deployment: it gathers the facts, and does what `txraft.node.deployments.rules` decides."""
+"""Runs a deployment on one server: gathers the facts, and does what `txraft.node.deployments.rules` decides."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from txraft.node.state import State, Unconfirmed
 from txraft.sessions.comparisons import Activate, encode
 
 CALM_S = 0.1
-"""While all servers serve, a server looks at the facts this often, and whenever it gets news."""
+"""While all servers serve, a server evaluates the rules at this interval, and whenever a standing arrives."""
 
 
 class Deployments:
@@ -63,12 +63,12 @@ class Deployments:
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
         self._appended: tuple[Leader | None, int] = None, 0
-        """The leadership that has appended the last entry for a switch, and that entry."""
+        """The leadership that has last appended an entry for a switch, and the index of that entry."""
         self._is_handing_over = self._was_compared = self._needs_snapshot = False
         self._changed_past, self._warned = "", set[str]()
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
-        """The last reason, since when it holds, and whether the log has it."""
+        """The code of the last reason for not serving, the time when it began, and whether it was logged."""
 
     @property
     def is_enabled(self) -> bool:
@@ -81,13 +81,14 @@ class Deployments:
         raft = self._server.raft
         if raft is None or not self._state.has_inactive_code:
             return False
-        # The hand-over of a large state may take longer than a stop. The kept code then takes its place.
+        # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
+        # longer than the leader's stop. So require a kept copy of the active code, which can replay the log instead.
         can_take_over = self._replays.why_no_copy == "" if self._differs else self._was_compared
         return can_take_over and any(each.serves for each in self._standings.others(raft).values())
 
     @property
     def holds_state(self) -> bool:
-        """Whether to apply nothing: this server stops, and its last snapshot needs a confirmed state."""
+        """Whether to pause applying: this server is stopping, and the next entry could make its state unconfirmed."""
         return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
     @property
@@ -96,7 +97,8 @@ class Deployments:
         raft = self._server.raft
         is_serving = raft is not None and raft.is_restored and self._state.is_trusted
         applied_index = raft.applied_index if raft is not None and is_serving else 0
-        # The snapshot of a clean stop may have entries that no client has seen. But other servers may get it.
+        # The snapshot of a clean stop may have entries that no client has seen. They count as served, since other
+        # servers may get that snapshot.
         return max(self._served_index, applied_index, self._snapshots.newest_index)
 
     def start(self, raft: Raft, served_index: int | None) -> None:
@@ -166,14 +168,14 @@ class Deployments:
 
     @property
     def _differs(self) -> bool:
-        """See `Standing`. A new member has replayed calls from before the deployment, which say nothing about it."""
+        """See `Standing`. A new member's difference doesn't count: it may come from calls before the deployment."""
         state = self._state
         is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
         return is_differing and state.has_inactive_code and not self._takes_snapshot
 
     @property
     def _takes_snapshot(self) -> bool:
-        """Whether a difference calls for the leader's snapshot at once."""
+        """Whether this server asks for the leader's snapshot as soon as its state differs."""
         return self._is_new or self._is_accepted
 
     def _witnesses(self, raft: Raft) -> list[str]:
@@ -194,7 +196,7 @@ class Deployments:
             is_leaving=self.is_leaving,
             served_index=0 if serves else facts.served_index,
             wants=wish,
-            # For release 0.4, this means that no snapshot is welcome.
+            # A leader of release 0.4 sends no snapshot to a server that says `differs`.
             differs=self._differs and not wish,
             libraries=facts.libraries,
             wanted_index=self._wanted_index,
@@ -206,7 +208,11 @@ class Deployments:
     # -- what this server may do
 
     def note(self, raft: Raft) -> None:
-        """Call this after a change of the role, and see `is_busy`. Call it before any result goes to a client."""
+        """
+        Apply the rules again, so that a server that may no longer serve stops before it answers a client.
+
+        Call this after a change of the role, and after each run of entries while `is_busy`.
+        """
         if self.is_enabled:
             self._look_at = 0.0
             self._follow(raft, self._facts(raft))
@@ -272,7 +278,8 @@ class Deployments:
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
         state = self._state
-        # The entry with the versions also has this release's revisions, which a member with an earlier one lacks.
+        # Name the versions only if all members have this release. The entry that activates them also activates this
+        # release's revisions, which earlier releases lack.
         versions = dict(state.extras.class_versions) if self._upgrades.all_know(CURRENT) else {}
         entry = Activate(
             state.fingerprint,
@@ -286,7 +293,7 @@ class Deployments:
             self._upgrades.append_versions(leader)
 
     def serving(self) -> Collection[str] | None:
-        """Return the servers that should lead most. See `Succession.preferred`."""
+        """Return the first choice of leaders: the servers that serve. See `Succession.preferred`."""
         raft = self._server.raft
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
@@ -301,7 +308,7 @@ class Deployments:
         return self._witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
-        """Return the servers that should lead among those of `confirmed`, since their code may become active."""
+        """Return the servers whose code may become active. Among those of `confirmed`, they should lead."""
         raft = self._server.raft
         return None if raft is None or not self._state.has_inactive_code else rules.majority(self._facts(raft))
 
@@ -330,7 +337,8 @@ class Deployments:
         if all(rules.is_alike(facts, each) for each in voters.values()) or not self._state.is_trusted:
             return True
         if not isinstance(leader := raft.role, Leader) or rules.is_served(facts):
-            # Another server with the active code may get its signal a moment later. One of the two is the last then.
+            # Wait a moment. Another server with the active code may be about to stop, too, and then one of the two must
+            # let the others confirm their states.
             return now >= self._leaves_at
         if not self._is_handing_over:
             self._log.info("this is the last server with the active code; it lets the others confirm their states")
@@ -339,7 +347,7 @@ class Deployments:
         if not self._replicas.check_at_once(raft):
             return False
         if all(each.differs and each.libraries is None for each in voters.values()):
-            # Release 0.4 takes no snapshot then.
+            # A server of release 0.4 whose state differs accepts no snapshot, so waiting can't help.
             self._log.warn(texts.LAST_CONFIRMED_STATE)
             return True
         return any(each.is_confirmed and server_id in leader.successors() for server_id, each in voters.items())
@@ -358,12 +366,13 @@ class Deployments:
         facts = self._facts(raft)
         self._follow(raft, facts)
         if facts.is_current and (state.is_trusted or rules.is_served(facts)):
-            # Commands may come now, which the operator hasn't meant to give up.
+            # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
-            # The cause may be gone when a child is needed again.
+            # Forget why the last child failed. The cause may be gone when a child is needed again.
             self._replays.problem = ""
         elif facts.is_current:
-            # A server that is paused or cut off can't tell whether another one serves.
+            # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
+            # one serves.
             self._waited_s += self._server.settings.tick_s
         if rules.is_replay_due(facts):
             self._replays.begin(raft)
@@ -371,7 +380,7 @@ class Deployments:
         if active is not None:
             self._upgrades.found(Level.V0_4 if active.versions is UNSET else Level.V0_5)
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
-            # From then on, a restart meets no entry of the old code.
+            # Take a snapshot, so that a restart need not replay entries of the old code.
             self._needs_snapshot = False
             if state.changed_index:
                 self._snapshots.take().addErrback(lambda _: None)
@@ -380,7 +389,7 @@ class Deployments:
             self._look_at = self._clock.seconds() + CALM_S
 
     def _note_comparison(self) -> None:
-        """Note whether the cluster has compared this standby. A check that it has replayed doesn't show that."""
+        """Note whether a check has compared this standby since it caught up. Checks in the replayed log don't count."""
         state, last = self._state, self._replicas.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
             self._replicas.confirmation = last = Confirmation()
@@ -399,7 +408,7 @@ class Deployments:
         if not state.unconfirmed or not (standing.wants == rules.SNAPSHOT or is_stuck):
             self._wanted_index = 0
         elif self._wanted_index <= state.origin:
-            # Not again with each command, or no snapshot would ever be new enough.
+            # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
             self._wanted_index = max(state.changed_index, state.unconfirmed_index, state.origin + 1)
         is_sharing, is_serving = rules.next_step(facts) is Step.SHARE_STATE, state.is_trusted
         others = facts.others if isinstance(raft.role, Leader) and (is_sharing or is_serving) else {}
@@ -486,7 +495,9 @@ class Deployments:
         self._log.error("{sentence}", sentence=self._changed_past)
 
     def _announce(self, raft: Raft, facts: Facts) -> None:
-        """Log what an operator should know. A single server that can't serve stops, since nobody can help it."""
+        """
+        Log what an operator should know. Stop a one-server cluster that can't serve, since no peer can confirm it.
+        """
         server, active, now = self._server, self._table.code, self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:
             return
@@ -504,7 +515,7 @@ class Deployments:
             raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
         if reason.code != self._told[0]:
             self._told = reason.code, now, False
-        # When all servers start, the one with the newest snapshot may come last.
+        # Wait before logging an error. When all servers start, the one with the newest snapshot may come last.
         wait_s = USUAL_WAIT_S if reason.is_out and reason.code != "code_differs" else 0.0
         if not self._told[2] and now >= self._told[1] + wait_s:
             self._told = reason.code, now, True

@@ -1,26 +1,28 @@
 """
-The rules that keep changed code from changing the past. They are pure: `rollout` gathers the `Facts`, and acts.
+The rules that keep changed code from changing the past. They are pure functions: `rollout` gathers the `Facts`, and
+acts on the result.
 
-The log has calls, and not their effects. So an entry means what the code does that was *active* at that entry. An
-`Activate` entry names that code. Each server is in one `Stage`, and `MAY` says what it may do there.
+The log stores calls, and not their effects. So the effect of an entry is defined by the code that was *active* at that
+entry. An `Activate` entry names that code. Each server is in one `Stage`, and `MAY` says what it may do there.
 
-**Confirmed states.** A state is *unconfirmed* once other code than the active one has applied an entry to it. Such a
-server takes no snapshot, so each snapshot has a confirmed state. What it computes is only a short cut. It is confirmed
-by the first of these:
+**Confirmed states.** A state is *unconfirmed* once code that isn't active has applied an entry to it. Such a server
+takes no snapshot, so each snapshot has a confirmed state. It keeps applying entries, since its state will often turn
+out to be right. The state becomes confirmed by whichever of these comes first:
 
 1. an equal digest in the log (`txraft.node.replicas.confirmation`)
 2. a snapshot from a confirmed leader
 3. a snapshot from a child that has run the kept copy of the active code (`txraft.node.deployments.replays`)
 
-**One switch.** While a voter with the active code is up and has room, it leads and answers each call. After that, a
-confirmed leader activates its own code, but only if a majority of the voters has that code. The versions of its class
-follow in the next entry, and nobody serves in between. Until then the leader appends no commands, and its entries stop
-the clock, so that no timer fires between two codes.
+**One switch.** While a voter with the active code is up and has space in its log, it leads and answers each call. When
+no such voter is left, a confirmed leader activates its own code, but only if a majority of the voters has that code.
+The versions of its class follow in the next entry, and no server serves in between. Until then the leader appends no
+commands, and its entries stop the clock, so that no timer fires during the switch.
 
 **If no state can be confirmed**, `Excuse` has the cases in which the cluster goes on. Otherwise it waits for an
 operator. It also waits while no code has a majority.
 
-Each server sends its `Standing` to the others. The log doesn't depend on these messages; only decisions of leaders do.
+Each server sends its deployment status, a `Standing`, to the others. Leaders use these messages for their decisions.
+The effect of an entry never depends on them.
 """
 
 from __future__ import annotations
@@ -50,15 +52,15 @@ class Standing(Struct, frozen=True, omit_defaults=True):
 
     :ivar serves: it has the active code and a confirmed state.
     :ivar is_confirmed: its state is confirmed, and it isn't quarantined.
-    :ivar served_index: no later entry has had an effect for a client of this server, or in its snapshots. 0 while it
-        serves.
+    :ivar served_index: the last entry whose effect a client of this server may have seen, or that is in one of its
+        snapshots. 0 while it serves.
     :ivar wants: what it needs from the leader to be confirmed: `CHECK`, `SNAPSHOT`, or nothing.
     :ivar differs: its changed code has given another state than the active code.
     :ivar libraries: see `Code`. None: it runs release 0.4.
     :ivar wanted_index: a snapshot that includes this entry would confirm it. 0: it needs none now.
     :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
     :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
-    :ivar lacks_room: its log has no room for commands. So no leader chooses it as a successor, and none waits for it.
+    :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
     """
 
     fingerprint: str
@@ -83,12 +85,13 @@ class Replay(Enum):
     POSSIBLE = auto()
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
-    """It could, but with other versions of libraries than the active code had."""
+    """The kept source could confirm it, but the installed libraries differ from those of the active code."""
 
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    All that one server knows. `State` explains `has_inactive_code` and the four fields after it.
+    All that one server knows about a deployment. In the list below, "it" is that server. `State` explains
+    `has_inactive_code` and the four fields after it.
 
     :ivar membership_index: the entry of the last change of the members.
     :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
@@ -97,9 +100,9 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar active: the active code; None if there is none yet.
     :ivar level: the highest of the levels 4 and 5 that all members have; else 0. Only a leader needs it.
     :ivar served_index: see `Standing`.
-    :ivar has_migrated: a migration has just replaced its code. That happens on all servers.
+    :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
     :ivar is_paused: it applies nothing, since its state is being compared or saved.
-    :ivar is_handing_over: it stops, and is the last voter with the active code.
+    :ivar is_handing_over: it is stopping, and is the last voter with the active code.
     :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
     :ivar has_waited: it has had a leader for `LIBRARY_WAIT_S`, and no voter has served meanwhile.
     """
@@ -161,11 +164,11 @@ class Stage(Enum):
     SERVING = auto()
     """It has the active code and a confirmed state. Without a deployment, each server is here."""
     HANDING_OVER = auto()
-    """It is the last voter that serves, and stops. It stays the leader until another voter is confirmed."""
+    """It is the last voter that serves, and is stopping. It stays the leader until another voter is confirmed."""
     SWITCHING = auto()
     """Its code has become active, and the entry with that code's versions has yet to come."""
     STANDBY = auto()
-    """It has other code than the active one, and a confirmed state."""
+    """Its code isn't the active code, but its state is confirmed."""
     UNCONFIRMED = auto()
     """Its state may not be what the active code has made."""
     EXCUSED = auto()
@@ -196,11 +199,11 @@ MAY = {
     Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
     Stage.EXCUSED: May(serve=False, append=False, count_time=False, lead=True),
 }
-"""A server takes snapshots in each stage but the last two."""
+"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `EXCUSED`."""
 
 
 def stage_of(facts: Facts) -> Stage:
-    """Return where a server is."""
+    """Return the server's stage in a deployment."""
     if facts.unconfirmed:
         return Stage.UNCONFIRMED if excuse_of(facts) is None else Stage.EXCUSED
     if facts.has_inactive_code:
@@ -217,10 +220,10 @@ LIBRARY_WAIT_S = 300.0
 
 
 class Excuse(Enum):
-    """Why an unconfirmed state may become the cluster's. Only the first one keeps each acknowledged result."""
+    """Why an unconfirmed state may become the cluster's. Only `UNSERVED` is sure to keep all acknowledged results."""
 
     UNSERVED = auto()
-    """All members have stopped cleanly, and the entries in question came later. Nobody has seen their effect."""
+    """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
     """The source is unchanged. But libraries differ, or a replay has given another digest. Health then warns."""
     ACCEPTED = auto()
@@ -229,11 +232,13 @@ class Excuse(Enum):
 
 def excuse_of(facts: Facts) -> Excuse | None:
     """Return why this unconfirmed server's state may become the cluster's; None if it may not."""
-    # Not `knows_voters`. A new leader would stop being fit to lead, and the leadership would go back and forth.
+    # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its excuse, and
+    # the leadership would go back and forth.
     if any(each.is_confirmed for each in facts.staying.values()):
         return None
     may_activate = not facts.has_inactive_code or has_majority(facts)
-    # A client may yet fetch the results, and new code drops its writes to additions while the old version is active.
+    # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code
+    # drops its writes to additions while the old version is active.
     prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
     if may_activate and _is_unserved(facts) and not prefers_replay:
         return Excuse.UNSERVED
@@ -309,7 +314,8 @@ def majority(facts: Facts) -> list[str]:
         codes[facts.server_id] = _code_of(facts, facts.fingerprint, facts.libraries)
     if found := _quorum_among(facts.membership, codes):
         return found
-    # An unattended update may have given each host other libraries.
+    # No majority has the same libraries: an unattended update may have given each host other ones. If no voter has the
+    # active code either, compare only the source.
     is_active_here = not facts.has_inactive_code or any(
         is_active(facts.active, each) for each in facts.staying.values()
     )
@@ -336,7 +342,7 @@ class Step(Enum):
 
     NOTHING = auto()
     PROTECT = auto()
-    """Record the code that serves: for the first time, or with what all members can compare by now."""
+    """Record the serving code as active: for the first time, or again with versions and libraries after an upgrade."""
     ACTIVATE = auto()
     """Activate its code for the entries that follow."""
     CLAIM = auto()
@@ -344,7 +350,7 @@ class Step(Enum):
     GO_ON = auto()
     """Count its state as confirmed, and warn that the past may have changed."""
     ADD_VERSIONS = auto()
-    """Append the entry with the versions, which an earlier leader has lost."""
+    """Append the entry with the versions. An earlier leader has activated the code, but that second entry was lost."""
     SHARE_STATE = auto()
     """Send its snapshot to each unconfirmed server, so that one with the majority's code can lead."""
 
@@ -371,7 +377,7 @@ def next_step(facts: Facts) -> Step:
 
 def _may_protect(facts: Facts) -> bool:
     if facts.active is None:
-        # If each host had its own code, only one could ever serve.
+        # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
         return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
     if facts.active.versions is UNSET:
         return facts.level >= 5 and has_majority(facts)
@@ -392,7 +398,8 @@ def records_libraries(facts: Facts) -> bool:
 
 def is_served(facts: Facts) -> bool:
     """Return whether another voter serves, and goes on serving."""
-    # A server that has just started says that it serves, until its snapshot or its log names the active code.
+    # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
+    # code is active.
     able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
     return any(facts.active is None or is_active(facts.active, each) for each in able)
 

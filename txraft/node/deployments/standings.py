@@ -16,7 +16,7 @@ REPEAT_S = 1.0
 """A server repeats its standing after this time, since a message may get lost."""
 
 FRESH_S = 3.0
-"""A standing counts for this long."""
+"""A received standing is valid for this long."""
 
 _standings = msgspec.msgpack.Decoder(Standing)
 
@@ -42,7 +42,7 @@ class Standings:
     def others(self, raft: Raft) -> dict[str, Standing]:
         """Return the standings of the other members that are up."""
         oldest, members, role = self._clock.seconds() - FRESH_S, raft.membership.members, raft.role
-        # The link to a paused server stays open.
+        # An open link doesn't prove that a server is up: the link to a paused server stays open.
         silent = [*filter(role.is_silent, role.progress)] if isinstance(role, Leader) else silent_voters(raft)
         return {
             server_id: standing

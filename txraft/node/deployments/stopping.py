@@ -1,9 +1,9 @@
 """
 What a server with a user's state machine does at a clean stop, so that changed code has nothing to replay.
 
-Before the leadership goes, another server must be able to take over (`Deployments.hand_over`). After the last answer to
-a client, the server applies the entries that it has, notes how far it has served, and takes a snapshot. If that fails
-or is cut short, the stop counts as a crash.
+Before the server transfers the leadership, another server must be able to take over (`Deployments.hand_over`). After
+its last answer to a client, the server records how far it has served, applies the entries that it has, and takes a
+snapshot. If these steps fail or are cut short, the stop counts as a crash.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Stopping:
         return Deferred.fromCoroutine(self._save_state())
 
     def note_served(self) -> Deferred[None]:
-        """Store how far this server has served, once. A server that fails does so, too."""
+        """Store how far this server has served. Only the first call does so. A failing server calls this, too."""
         return Deferred.fromCoroutine(self._note_served())
 
     async def _note_served(self) -> None:
@@ -71,7 +71,7 @@ class Stopping:
         await self._until(
             lambda: raft.applied_index >= last_index or not state.is_trusted, settings.max_election_timeout / 1000
         )
-        # A snapshot that had begun earlier lacks the last entries.
+        # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):
             changed_index = state.changed_index
             if state.unconfirmed_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
