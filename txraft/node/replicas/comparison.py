@@ -1,12 +1,14 @@
 """
-One server's part in the comparison of replicas. `txraft.sessions.comparisons` has the entries and the verdict.
+Compares one server's state with the other replicas. `txraft.sessions.comparisons` has the entries, and the replicated
+table with the verdict.
 
 The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
 
-A server with an unconfirmed state pauses at the check, and reports its digest only if another one confirms it. See
-`txraft.node.replicas.confirmation`. A server with the user's code also pauses where its log has its own last digest,
-since a command that reads the environment may give another result in a replay.
+A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
+it. See `txraft.node.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
+check for which its log has its own digest, and compares the two. A command that reads the environment may give another
+result in a replay.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
 
 LOOK_S = 0.1
-"""How often a server looks for something to do."""
+"""The interval at which a server checks whether a report, a check or a rebuild is due."""
 
 DELAY_S = 2.0
 """A check comes this long after the first change of the state, if its cost allows that."""
@@ -60,7 +62,7 @@ RETRY_S = 1.0
 """How long a server waits before it repeats an entry that was refused."""
 
 HURRIED_S = 0.5
-"""The least pause between two checks while a server waits for one to confirm its state."""
+"""The shortest pause between two checks while an unconfirmed server waits for a check."""
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
@@ -114,7 +116,7 @@ class Replicas:
         self._digested_index = 0
         self._is_proposing = False
         self._reported = 0, 0
-        """The check and the origin of this process's last report."""
+        """The index of the check that this process has last reported on, and `State.origin` at that time."""
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         # In seconds of the clock.
@@ -149,7 +151,7 @@ class Replicas:
 
     @property
     def holds_state(self) -> bool:
-        """Whether the living state is being confirmed, or saved before a rebuild. Nothing may be applied then."""
+        """Whether applying must pause, because the state is being confirmed, or saved before a rebuild."""
         return self._confirming is not None or self._rebuilder.holds_state
 
     def wants(self, offer: Snapshot) -> bool:
@@ -158,12 +160,12 @@ class Replicas:
         return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
-        """Keep a state that differs, or that the operator has given up, before a snapshot replaces it."""
+        """Before a snapshot replaces the state, save it on disk if it differs or if a rebuild was ordered."""
         indexes = [
             at for at, entry in unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
         ]
         alarm = self._own_alarm
-        # No client has seen an unconfirmed state.
+        # An unconfirmed state isn't worth saving, since no client has seen it.
         if (alarm is None and not indexes) or (self._state.unconfirmed_index and not (alarm and alarm.parts)):
             return succeed(None)
         return self._rebuilder.save(offer, max(indexes, default=self.rebuild_index))
@@ -179,9 +181,11 @@ class Replicas:
     # -- the state
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
-        """Entries of the kind CHECK were applied. Call this before the next entry changes the state."""
+        """
+        Handle entries of the kind CHECK that were just applied. Call this before the next entry changes the state.
+        """
         self._note_quarantine(raft)
-        # The digests of a cluster that this one was recovered from can still confirm a replay.
+        # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
         findings = self._table.last if self._state.unconfirmed_index else self._findings
         if findings is not None and (index := findings.current.at.index) >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
@@ -199,7 +203,8 @@ class Replicas:
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.unconfirmed_index:
             return is_worth_a_digest(raft, findings)
-        # A server that replays or catches up would digest its state many times, for checks that are over.
+        # Skip a check if a later one is in the log. Otherwise a server that replays or catches up would digest its
+        # state many times.
         is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
         return not is_over and raft.server_id in findings.current.check.members
 
@@ -208,7 +213,8 @@ class Replicas:
         findings, own, begun = self._table.last, self._report, self._confirming
         if begun is None or own is None or findings is None:
             return
-        # A leader that holds commands also holds the reports that it would wait for.
+        # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
+        # wait for.
         is_waiting = self._clock.seconds() < self._checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
         state = self._state
         found = confirm(raft, findings, own, self.witnesses(raft), is_waiting and bool(state.unconfirmed))
@@ -236,7 +242,7 @@ class Replicas:
             self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
 
     def restored(self) -> None:
-        """A snapshot has replaced the state and the table."""
+        """Start anew after a snapshot has replaced the state and the table."""
         self._forget_digest()
         self._digested_index, self._checked_at, self.confirmation = 0, self._clock.seconds(), Confirmation()
         assert self._server.raft is not None
@@ -270,7 +276,7 @@ class Replicas:
             problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
             # The text may have a lone surrogate, which msgpack refuses.
             problem = problem[:_MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
-            # A child that ran out of memory or time was expensive, too.
+            # Count the time of a failed digest as its cost. A child that ran out of memory or time was expensive, too.
             cost_ms = int((self._clock.seconds() - self._checked_at) * 1000)
             self._report = msgspec.structs.replace(report, problem=problem, cost_ms=min(cost_ms, 60_000))
 
@@ -350,7 +356,8 @@ class Replicas:
         if own is not None and not own.problem and 0 < self._state.unconfirmed_index <= own.index:
             # An entry after the check has shown that this code wasn't the active one.
             own = None
-        # A state that comes from a snapshot was never compared, whatever this server has reported before.
+        # After a restore, ask for a new check. The restored state was never compared, whatever this server has reported
+        # before.
         if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
             own = self._new_report(current.at.index, problem="it has missed that entry", asks_again=True)
         if own is None or (known is not None and known.says_same(own) and not own.asks_again):
@@ -363,7 +370,7 @@ class Replicas:
         return is_free and _is_up_to_date(raft)
 
     def _propose_quietly(self, entry: Entry) -> None:
-        """Propose an entry that nobody waits for. If it is lost, a later look proposes it again."""
+        """Propose an entry without a waiter. If it is lost, a later tick proposes it again."""
 
         def ended(outcome: object) -> None:
             self._is_proposing = False
@@ -381,7 +388,8 @@ class Replicas:
             if self._stale_since is None or now < self._stale_since + DELAY_S:
                 return False
             pause_s = self._pause_s(findings)
-        # The digests of a single server confirm its replay after a crash, if the code has changed.
+        # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
+        # changed code after a crash.
         if self._server.holds_commands or (self._table.code is None and self._why_no_checks(raft, findings)):
             return False
         if pause_s is None or now < self._checked_at + pause_s or not self._may_propose(raft):
@@ -390,7 +398,7 @@ class Replicas:
         return findings is None or not self._awaited(raft, findings)
 
     def _pause_s(self, findings: Findings | None) -> float | None:
-        """Return the least time between two checks, by the cost on the slowest server. None: no checks are made."""
+        """Return the shortest time between two checks, from their cost on the slowest server. None: checks are off."""
         percent = self._server.settings.check_percent
         return _cost_s(findings) * 100 / percent if percent else None
 
@@ -423,7 +431,7 @@ class Replicas:
     def _advance_rebuilds(self, raft: Raft, findings: Findings, leader: Leader | None) -> None:
         if (index := self.rebuild_index) and _is_up_to_date(raft):
             self._rebuilder.advance(raft, index, lambda: True)
-        # A leader that no majority has confirmed could spread a wrong state.
+        # Only a leader whose state is known to be right may send it. Any other could spread a wrong state.
         is_source = (raft.server_id in findings.sources or not findings.has_difference) and not self.is_quarantined
         self._sender.advance(leader if is_source else None, {**self._shared, **_rebuilds(findings)})
 
@@ -467,7 +475,7 @@ class Replicas:
             self._rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def hurry(self) -> None:
-        """As the leader, check soon, whatever that costs: a server needs that to confirm its state."""
+        """As the leader, check soon, whatever that costs, because an unconfirmed server waits for a check."""
         self._hurried_until = self._clock.seconds() + LOOK_S
 
     def check_at_once(self, raft: Raft) -> bool:
@@ -599,5 +607,5 @@ def _cost_s(findings: Findings | None) -> float:
 
 
 def _is_up_to_date(raft: Raft) -> bool:
-    """Return whether the table tells the present, as far as this server can know. After a start it tells the past."""
+    """Return whether the table is current, as far as this server can know. During a replay, it shows the past."""
     return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))

@@ -1,9 +1,9 @@
 """
-Confirms a state that changed code has made, by the digest of a server whose state is confirmed.
+Confirms a state that changed code has made, by comparing its digest with that of a confirmed server (a *witness*).
 
-The server pauses at a check, digests its state, and looks ahead in its log for the reports on that check. It serves no
-clients anyway, so nobody waits. A server reports a digest only for a confirmed state. So each digest in a log can
-confirm another server, also years later.
+The unconfirmed server pauses at a check, digests its state, and looks ahead in its log for the reports on that check.
+It serves no clients anyway, so the pause delays none. A server reports a digest only for a confirmed state. So each
+digest in a log can confirm another server, even years later.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     """
     Return whether to pause at the check that was just applied.
 
-    A server that replays needs only the last check that has a digest. It also takes the last one before other code
-    became active: later commands may call `uuid4()`, and then no later digest would be equal.
+    A server that replays needs only the last check that has a digest. It also pauses at the last such check before
+    other code became active. Later commands may call `uuid4()`, and then no later digest would be equal.
     """
     index, has_digest, is_last = findings.current.at.index, bool(findings.current.compared), True
     for _, entry in unapplied(raft):

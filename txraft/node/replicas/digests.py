@@ -28,10 +28,10 @@ INLINE_VALUES = 10_000
 """A state with more values than this is left to a child, too. See `progress` in `IComparedMachine.digest`."""
 
 INLINE_BYTES = 256 << 10
-"""The same if this many bytes of log and snapshots are new since the last digest: the state may have grown by them."""
+"""A child is also used if log and snapshots have this many new bytes since the last digest: the state may be large."""
 
 MAX_PARTS = 64
-"""More parts are compared as one, so that entries and snapshots stay small."""
+"""Parts beyond this number share one hash, so that entries and snapshots stay small."""
 
 _MAX_NAME_CHARACTERS = 80
 
@@ -45,7 +45,7 @@ class Digest(msgspec.Struct, frozen=True):
 
 
 class _TooLarge(BaseException):
-    """Ends a digest on the reactor's thread. A machine's `except Exception` must not catch it."""
+    """Aborts a digest that is too large for the reactor's thread. A machine's `except Exception` must not catch it."""
 
 
 class Digester:
@@ -117,7 +117,9 @@ class Digester:
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:
-    """Return a `progress` for the machine, which calls `action` each time that it has counted so many values."""
+    """
+    Return a `progress` callback for the machine. It calls `action` each time the machine has counted `values` values.
+    """
     left = values
 
     def progress(count: int) -> None:

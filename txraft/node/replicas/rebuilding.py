@@ -3,15 +3,17 @@ Replaces the state of a server that differs by a snapshot of the leader's. See `
 
 The server keeps its log, its term and its vote, so it counts for the quorum all the time. Only its state changes:
 
-1. From the `Rebuild` entry on, it takes no snapshot. So any snapshot on its disk that includes that entry is another
-   server's, and its log reaches back to that snapshot.
-2. The leader offers it a snapshot, again and again, until its next report says that it has one.
-3. It first saves its present state in a directory of its own. Its old snapshots follow when the new one is durable.
-4. It restores that snapshot, and applies the later entries again.
+1. From the `Rebuild` entry on, the server takes no snapshot. So any snapshot on its disk that includes that entry is
+   another server's, and its log reaches back to that snapshot.
+2. The leader offers a snapshot repeatedly, until the server's next report says that it has one.
+3. Before the server accepts the snapshot, it saves its present state in a separate directory. Its old snapshots move
+   there when the new one is durable.
+4. The server restores the new snapshot, and applies the later entries again.
 
-Each step follows from the table and the disk. So it goes on after a restart of either server.
+Each step follows from the replicated table and the disk. So a rebuild continues after a restart of either server.
 
-An unconfirmed server needs no entry and saves nothing: it takes no snapshots anyway, and no client has seen its state.
+An unconfirmed server needs no `Rebuild` entry, since it takes no snapshots anyway. It doesn't save its state, which no
+client has seen.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ RESEND_S = 1.0
 """How long the leader waits before it offers a snapshot again."""
 
 RETRY_S = 10.0
-"""How long a server waits after its disk has failed it."""
+"""How long a server waits after a disk error before it tries again."""
 
 _log = Logger()
 
@@ -71,9 +73,10 @@ class Rebuilder:
 
     def save(self, offer: Snapshot, index: int) -> Deferred[None]:
         """
-        Keep the present state and its snapshots for good, since `offer` will replace them. Fails with `StorageError`.
+        Archive the present state and its snapshots, since `offer` will replace them. Fails with `StorageError`.
 
-        :param index: of the rebuild; 0 if the server differs, and receives the snapshot because it lacks entries.
+        :param index: that of the `Rebuild` entry; 0 if the server differs, but gets the snapshot because it lacks
+            entries.
         """
         return self._saving.run(self._save, offer, (self._state.origin, index))
 
@@ -87,7 +90,7 @@ class Rebuilder:
         name = f"before-rebuild-{index}" if (index := key[1]) else f"before-snapshot-{offer.meta.last_index}"
         try:
             aside = await archive.set_aside(name, offer.meta.last_index)
-            # After a start, the state is still that of the old snapshots.
+            # Just after a start there is nothing more to save: the old snapshots have the whole state.
             if raft.is_restored and raft.applied_index:
                 settings, describe = self._server.settings, self._keeper.describe
                 self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
@@ -96,13 +99,13 @@ class Rebuilder:
             self._wait(error)
             raise
         except Exception as error:
-            # A state that no snapshot can hold may be just what has to be replaced.
+            # Go on. That the state can't be saved may be the very fault that the rebuild is to repair.
             _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
         self._saved, self.problem = key, ""
         _log.info("the old state is kept in {name} in the snapshot directory", name=name)
 
     def _released(self, outcome: Any) -> Any:
-        """Apply the entries that have waited for the state."""
+        """Resume applying entries, which had paused while the state was saved."""
         self._server.arm_flush()
         return outcome
 
@@ -111,7 +114,7 @@ class Rebuilder:
         _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
 
     def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
-        """Restore a snapshot that includes the entry at `index`, if one has arrived, and is needed when it is read."""
+        """Restore the newest snapshot if it includes the entry at `index`. `is_needed` is asked after reading it."""
         newest = next(iter(self._store.kept()), None)
         if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
             return

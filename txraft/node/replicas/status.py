@@ -17,8 +17,9 @@ class ComparisonStatus:
     """
     The last comparison of the members' states. It is replicated, so each server that has caught up says the same.
 
-    :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. That lasts
-        until they are found equal or are rebuilt. "not checked": no difference is known, but not all were compared.
+    :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. This result
+        stays until they are found equal or are rebuilt. "not checked": no difference is known, but not all were
+        compared.
     :ivar index: the entry at which the states were last compared; 0: never.
     :ivar age_s: how many seconds ago that was; None: never. An idle cluster isn't compared again.
     :ivar agreed_index: the last entry at which the states agreed; 0: none. With a difference, this is about the
@@ -26,9 +27,9 @@ class ComparisonStatus:
     :ivar agreed_time_ms: the time of that entry, in ms since 1970.
     :ivar equal: the members that had the same state at `index`.
     :ivar differing: the members whose state differs from another's.
-    :ivar quarantined: those of them that give clients no results, since a majority or the operator chose another state.
-        If it is empty although states differ, no majority agrees, and all servers go on serving.
-    :ivar rebuilding: those of them that wait for a snapshot, after `raftctl rebuild`.
+    :ivar quarantined: the differing members that give clients no results, since a majority or the operator chose
+        another state. If this is empty although states differ, no majority agrees, and all servers go on serving.
+    :ivar rebuilding: the differing members that wait for a snapshot, after `raftctl rebuild`.
     :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
         that state, so they count as unchecked.
     :ivar unchecked: the members that weren't compared.
@@ -92,7 +93,7 @@ def describe_findings(
 
 
 def _cause(server_id: str, shown: Round, model: Report | None) -> str:
-    """Return why a member wasn't compared; empty if that is because of the others."""
+    """Return why a member wasn't compared; empty if the cause lies with the other members."""
     report = shown.reports.get(server_id)
     if report is None:
         return "it hasn't reported"

@@ -10,12 +10,12 @@ A command must not be appended twice, and the commands of a client must keep the
 - The leader takes the messages of a stream in the order of their ids, and each only once. It remembers its answers, so
   that a follower can ask again.
 - A message names the term. If its leader is deposed before it has appended the commands, no later leader does.
-- After a change of the leader, a follower first waits for the old leader's answers, for a short time. If one is
-  missing, it waits until it has applied an entry of a later term. From then on, no more entries of the old leader can
-  be committed. So commands that aren't in the log go to the new leader, and later commands after them.
+- After a change of the leader, a follower first waits a short time for the old leader's answers. If one is missing, the
+  follower waits until it has applied an entry of a later term. From then on, no more entries of the old leader can be
+  committed. So the follower can send the commands that aren't in its log to the new leader, followed by later commands.
 
-Reads need no such care. A follower asks the leader for its read index, which is how far a state machine must be to
-answer them, and answers from its own. Thesis §6.4.
+Reads need no such care. A follower asks the leader for its *read index*: the entry up to which the log must be applied
+before the reads are answered. The follower then answers from its own state machine. Thesis §6.4.
 
 `Outbox` and `Inbox` have the rules for commands, without I/O and without a clock. `Forwarder` ties them to the node.
 """
@@ -42,7 +42,7 @@ WINDOW = 16
 """How many messages a server may send before the leader answers."""
 
 MAX_SENT_BYTES = 4 << 20
-"""How much they may take. The answers to the leader's heartbeats wait behind them."""
+"""How many bytes these messages may have. The limit matters since answers to heartbeats queue behind them."""
 
 MERGE_S = 0.05
 """Waiting batches are merged if they came within this time."""
@@ -75,12 +75,12 @@ class Outbox:
         self._stream = 0
         self._last_id = 0
         self._open_at = 0.0
-        """When to send the next messages, since the leader has refused the last ones."""
+        """After the leader has refused messages, no more are sent until this time."""
         self._waiting: deque[Batch] = deque()
         self._sent: deque[tuple[int, Batch]] = deque()
         self._ask_at = 0.0
         self._give_up_at = inf
-        """When an old leader has had enough time to answer."""
+        """The time until which a former leader may answer."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting or self._sent)
@@ -91,7 +91,7 @@ class Outbox:
         return bool(self._sent)
 
     def reserve(self, size: int, limit: int) -> bool:
-        """Make room for commands that `add` brings next. Return False if that would exceed `limit`."""
+        """Reserve space for commands that `add` brings next. Return False if that would exceed `limit`."""
         taken = self.size + self._reserved
         if taken and taken + size > limit:
             return False
@@ -181,9 +181,9 @@ class Outbox:
 
     def expire(self, now: float) -> tuple[list[Batch], list[Batch]]:
         """
-        Take out the batches for which it is too late. Return those that weren't sent, and those that were.
+        Remove the batches whose deadline has passed. Return those that weren't sent, and those that were.
 
-        A leader may have appended the latter, or may do so yet.
+        A leader may have appended the sent ones, or may still do so.
         """
         waiting, sent = [], []
         if self._sent and now >= self._sent[0][1].deadline:
@@ -197,7 +197,7 @@ class Outbox:
         batches = [batch for _, batch in self._sent]
         self._sent.clear()
         self._give_up_at = inf
-        # The leader may lack a message, and takes no later one of this stream.
+        # Begin a new stream. If the leader lacks one message of the old stream, it refuses all later ones.
         self._begin_stream()
         return batches
 
@@ -207,7 +207,7 @@ class Outbox:
 
     def settle(self, may_be_committed: Callable[[Batch], bool]) -> list[Batch]:
         """
-        Take out the batches that an old leader may have appended. The others wait for the next leader.
+        Remove and return the batches that a former leader may have committed. The others wait for the next leader.
 
         The old leader took the batches in order. So if one may be committed, those before it aren't sent again.
         """
@@ -220,7 +220,7 @@ class Outbox:
 
 class Inbox:
     """
-    The messages that the leader of `term` has got from other servers.
+    The messages that the leader of `term` has received from other servers.
 
     It outlives the leadership, so that the others can still ask what became of their commands.
     """
@@ -230,7 +230,9 @@ class Inbox:
         self._streams: dict[tuple[str, int], _Stream] = defaultdict(_Stream)
 
     def accept(self, sender: str, message: Propose) -> bool:
-        """Return whether this message is the next one of its stream. Then carry it out, and call `answer`."""
+        """
+        Return whether this message is the next one of its stream. If so, the caller handles it and calls `answer`.
+        """
         stream = self._streams[sender, message.stream]
         if not message.runs or stream.is_closed or message.id != stream.last_id + 1:
             return False
@@ -258,13 +260,13 @@ class _Stream:
 
     last_id: int = 0
     is_closed: bool = False
-    # Not in the order of the ids: up to 2 * WINDOW - 2 others may come after one that the sender still lacks.
+    # Answers aren't in the order of their ids. Up to 2 * WINDOW - 2 others may follow one that the sender still lacks.
     answers: deque[Proposed] = attrs.field(factory=lambda: deque(maxlen=2 * WINDOW))
 
 
 class Forwarder:
     """
-    What a node does for requests that need another server: its own requests, and those that it gets from others.
+    Forwards this server's commands and reads to the leader. On the leader, handles those of the followers.
 
     :ivar outbox: the commands of this server's clients that another leader must append.
     :ivar has_news: whether messages wait for the next flush of the transport, or reads can be answered.
@@ -285,7 +287,7 @@ class Forwarder:
         self._proposals, self._reads, self._reserve, self._rng = proposals, reads, reserve, rng
         self._inbox = Inbox(0)
         self.accepted: list[tuple[str, Propose, int]] = []
-        """Sender and message of the commands that are gathered, and how many gathered commands come before them."""
+        """For each gathered `Propose`: its sender, the message, and how many gathered commands come before its own."""
         self._questions: dict[int, tuple[str, ReadIndex]] = {}
         """Sender and message of the questions for the read index, by read id. These ids are negative."""
         self._last_question = 0
@@ -301,9 +303,12 @@ class Forwarder:
             self.has_news = True
 
     def _expiry_time(self, raft: Raft) -> float:
-        """Return the time to compare deadlines with. A server that stops doesn't wait for a new leader."""
+        """
+        Return the time to compare deadlines with: usually now. -inf lets no request expire. inf expires all, since a
+        server that is stopping doesn't wait for a new leader.
+        """
         if raft.patience.ticks:
-            # The time went to a slow command, and the leader may still be in it.
+            # A slow command has used up the time, and the leader may still be applying it.
             return -inf
         is_hopeless = self._server.phase is not Phase.RUNNING and raft.leader_id is None
         return inf if is_hopeless else self._clock.seconds()
@@ -340,7 +345,7 @@ class Forwarder:
             raise Overloaded("max_uncommitted_bytes", settings.max_uncommitted_bytes)
 
     def set_aside(self, raft: Raft) -> None:
-        """Put the gathered proposals into the outbox: this server doesn't lead, or not since they came."""
+        """Move the gathered proposals to the outbox, because this server doesn't lead, or didn't when they came."""
         if self._proposals.gathered_count:
             self.accepted.clear()
             server = self._server
@@ -369,7 +374,7 @@ class Forwarder:
         if not takes_requests:
             # Without a connection, the leader may be dead, and commands would be lost on the way.
             leader_id = None
-        # For a server that was removed, its leader's term is over.
+        # A removed server treats its leader's term as over.
         for message in outbox.messages(leader_id, raft.term + is_outside, self._clock.seconds(), raft.applied_index):
             self._send(outbox.leader_id, message)
         if isinstance(role, Leader) and not outbox.awaits_answers:
@@ -378,7 +383,7 @@ class Forwarder:
             batch.fail(self._server.not_leader(raft))
 
     def _settle(self, raft: Raft) -> list[Batch]:
-        """Return the batches whose outcome stays unknown, since an old leader hasn't answered."""
+        """Resolve the batches that a former leader hasn't answered. Return those whose outcome stays unknown."""
         log, term, stop_index = raft.log, self.outbox.term, raft.applied_index + 1
         if raft.is_outside:
             return self.outbox.settle(lambda batch: True)
@@ -387,7 +392,8 @@ class Forwarder:
             return []
 
         def may_be_committed(batch: Batch) -> bool:
-            # If the log has any command of the batch, it has the first one. Another client may have sent the same.
+            # If the log has any command of the batch, it has the first one. A match is no proof, since another client
+            # may have sent the same bytes.
             first_index, command = batch.after_index + 1, batch.runs[0][1][0]
             return first_index < log.first_index or any(
                 run.term == term and command in run.commands for run in log.runs(first_index, stop_index)
@@ -418,11 +424,12 @@ class Forwarder:
         if batch is None:
             return
         if message.outcome is ProposeOutcome.OVERLOADED:
-            # Only a full disk has no limit.
+            # The answer names the limit that was reached. Without one, the leader's disk is full.
             is_limit = bool(message.limit)
             batch.fail(Overloaded(message.bound, message.limit) if is_limit else DiskFull("on the leader"))
         elif message.first_index <= raft.applied_index or message.term < (raft.log.term(raft.applied_index) or 0):
-            # Or a later leader's entry was applied, and this one never will be.
+            # The entry was applied already, and its result is gone. Or a later leader's entry was applied, and then
+            # this entry never will be.
             batch.fail(OutcomeUnknown(message.first_index, "the leader's answer came after the entry"))
         else:
             self._proposals.forwarded(batch, message.first_index, message.term)
@@ -460,7 +467,9 @@ class Forwarder:
             self._proposals.add(commands, kind, Many(len(commands), waiter))
 
     def _failed(self, sender: str, message: Propose, is_first: bool, error: Exception) -> None:
-        """After `OutcomeUnknown` there is nothing to say: the sender has the index, and sees what becomes of it."""
+        """
+        Tell the sender if its commands weren't appended. After `OutcomeUnknown`, it has their index and finds out.
+        """
         if is_first and isinstance(error, NotLeader | Stopped):
             self._refuse(error, sender, message)
 
@@ -475,7 +484,7 @@ class Forwarder:
         """
         Tell other servers where their commands are. The gathered ones are in the log from `first_index` on.
 
-        This leaves before the entries do, so a server knows of its commands before it applies them.
+        The answers are sent before the entries, so a follower knows which entries are its own before it applies them.
         """
         accepted, self.accepted = self.accepted, []
         for sender, message, offset in accepted:
@@ -513,10 +522,12 @@ class Forwarder:
             raft.request_read(self._last_question)
 
     def drop_read(self, read_id: int) -> None:
-        """This server stopped leading before it could confirm that. The other one asks the next leader."""
+        """Forget a follower's read, since this server has stopped leading. The follower asks the next leader."""
         self._questions.pop(read_id, None)
 
     def confirm_read(self, read_id: int, index: int) -> None:
-        """This server has led since another one asked. `index` is the read index."""
+        """
+        Send a follower the read index. The core has confirmed that this server still led after the follower asked.
+        """
         sender, question = self._questions.pop(read_id)
         self._send(sender, ReadIndexResponse(question.term, question.stream, question.id, index))

@@ -1,8 +1,9 @@
 """
-The way of a request into the core: whether this server takes it, and when the core gets it.
+Admission of requests: whether this server accepts a request, and when the core gets it.
 
-Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. They only check the limits and
-gather the request. The next flush gives the core all that was gathered, so that one message and one sync carry it all.
+Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. These only check the limits and
+queue ("gather") the request. The next flush gives the core all gathered requests, so that they share one message and
+one sync.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _CHECK = EntryKind.CHECK
 
 @attrs.define(eq=False)
 class Intake:
-    """Takes or refuses the proposals and reads of one server. The arguments are what can refuse or delay one."""
+    """Accepts or refuses the proposals and reads of one server. It gets the components that can refuse or delay one."""
 
     _server: LocalServer
     _proposals: Proposals
@@ -70,7 +71,8 @@ class Intake:
         :param longest: the bytes of the longest command in them, for `max_command_bytes`.
         :raises Refusal: nothing was done, and `waiter` isn't called.
         """
-        # A check is the cluster's own entry. It must pass a quarantine, which only a check can end.
+        # A check comes from the cluster, not from a client. A quarantined server must accept it, since only a check can
+        # end the quarantine.
         is_of_client = kind is not _CHECK
         try:
             self.reserve(size, longest, len(entries), forward, is_of_client)
@@ -103,7 +105,7 @@ class Intake:
 
     def _repeat(self, entries: list[bytes], deadline: float, failure: Failure) -> Any:
         def again() -> Deferred[Any]:
-            # Not `submit`: the client's request was taken, so a refusal now doesn't count as a refused request.
+            # Don't use `submit`, which counts refusals. The client's request was accepted, and this is only a retry.
             self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
             return self._proposals.gather_many(entries, EntryKind.SESSION)
 
@@ -130,7 +132,8 @@ class Intake:
         if self._server.holds_commands and self._server.is_on_standby:
             raise self.refusal(raft)
         if leader is not self._reserved_by:
-            # This leadership hasn't counted what was gathered before it. The outbox passes that in under its limits.
+            # Proposals from before this leadership don't count towards its limit yet. Move them to the outbox, which
+            # checks the limits when it appends them.
             self._forwarder.set_aside(raft)
             self._reserved_by = leader
         if self._disk_room.problem:
@@ -158,7 +161,8 @@ class Intake:
             return
         if self._server.holds_commands:
             if self._server.is_unconfirmed:
-                # This may last until an operator comes. In the outbox, proposals have a deadline.
+                # An unconfirmed leader may wait for an operator. Move the proposals to the outbox, where they can time
+                # out.
                 self._forwarder.set_aside(raft)
             return
         if role is not self._reserved_by:
@@ -223,7 +227,7 @@ class Intake:
         self._reads.add(requests, is_many, waiter)
 
     def request_reads(self, raft: Raft) -> None:
-        """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that one."""
+        """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that server."""
         reads, role = self._reads, raft.role
         if not isinstance(role, Leader):
             reads.refuse_new(partial(self._server.not_leader, raft))

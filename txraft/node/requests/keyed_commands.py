@@ -2,13 +2,14 @@
 Proposes commands with an idempotency key. `txraft.sessions.idempotency` has what the servers do with them.
 
 Release 0.3 would stop at such an entry. So a server proposes one only if all members are known to have a later release.
-The leader checks that again for a forwarded one, because another server's membership may be old.
+For a forwarded entry the leader checks that again, because the follower's membership may be old.
 
 Release 0.4 would stop at an entry with a hash of the values. A server leaves that hash out until `Upgrades.all_know`
 allows it, so keys work throughout an upgrade.
 
-The limit in bytes is this server's decision, since answers may differ in length between servers. At that limit, it
-appends entries that take no new key. They still get the answer to a key that exists, and they drop expired keys.
+The proposing server enforces the limit in bytes, and not the replicated table, since answers may differ in length
+between servers. At that limit, it proposes entries that may not add a key. Such entries still get the stored answer for
+an existing key, and they drop expired keys.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from txraft.sessions.idempotency import LETTER, WITH_VALUES, KeyedCommand, KeyTa
 
 
 class KeyedCommands:
-    """One server's way to the idempotency keys."""
+    """Submits one server's commands that have an idempotency key."""
 
     def __init__(
         self, server: LocalServer, table: KeyTable, upgrades: Upgrades, submit: Callable[[bytes, int, Waiter], None]
@@ -61,7 +62,7 @@ class KeyedCommands:
         return self._table.size_of(user) < self._server.settings.max_idempotency_bytes
 
     def submit_again(self, entry: KeyedCommand, waiter: Waiter) -> None:
-        """Let an entry take a new key after all."""
+        """Submit an entry again, now with permission to add a key."""
         entry = msgspec.structs.replace(entry, max_keys=self._server.settings.max_idempotency_keys)
         try:
             self._submit(entry.encode(), len(entry.command), waiter)
@@ -81,14 +82,16 @@ class KeyedCommands:
         return LETTER in letters and not self._table.is_used and bool(self._behind())
 
     def tick(self) -> None:
-        """Keep out the releases that can't read the keys of this cluster. Call this after each tick."""
+        """
+        Raise the active level, to keep out releases that can't read this cluster's keys. Call this after each tick.
+        """
         level = Level.V0_5 if self._table.has_values else Level.V0_4
         if self._table.is_used and self._upgrades.active_level < level:
             self._upgrades.found(level)
 
 
 class _AtLimit(msgspec.Struct):
-    """Waits for an entry that takes no new key. If that entry has dropped enough keys, the command gets its turn."""
+    """Waits for an entry that may not add a key. If that entry has freed enough space, submits the command again."""
 
     commands: KeyedCommands
     entry: KeyedCommand

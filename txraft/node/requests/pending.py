@@ -4,8 +4,8 @@ Requests of clients that wait for their answer.
 A proposal waits until its entry is applied. A read waits until the leadership is confirmed, and until the state machine
 has applied everything that was committed when the read arrived.
 
-On a server that doesn't lead, both also wait for the leader's help, see `txraft.node.requests.forwarding`. There each
-has a deadline. Times are in seconds of the node's clock.
+On a server that doesn't lead, both also wait for an answer from the leader, and have a deadline. See
+`txraft.node.requests.forwarding`. Times are in seconds of the node's clock.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
 
 GATHER_TURNS = 4
-"""While nothing is being written, a batch may grow for this many turns."""
+"""While no disk write is running, a batch may grow for this many reactor turns."""
 
 
 _log = Logger()
@@ -44,7 +44,9 @@ class Waiter(Protocol):
 
 
 def tell(method: Callable[[Any], None], outcome: object) -> None:
-    """Call a method of a waiter. Its mistake must neither stop the server nor cost others their answers."""
+    """
+    Call a method of a waiter, and log any exception. It must not stop the server or the delivery of other answers.
+    """
     try:
         method(outcome)
     except Exception:
@@ -56,7 +58,7 @@ class OnlyHere(Deferred[Any]):
 
 
 class Relayed(msgspec.Struct):
-    """The waiter for commands that another server has passed on. That server gets their results by itself."""
+    """The waiter for commands that a follower has forwarded. The follower gets the results from its own machine."""
 
     errback: Callable[[Exception], None]
 
@@ -65,7 +67,7 @@ class Relayed(msgspec.Struct):
 
 
 class Many(msgspec.Struct, eq=False):
-    """The waiter for several commands that were proposed together. `results` are those of the first ones so far."""
+    """The waiter for several commands that were proposed together. `results` grows as they are applied."""
 
     missing: int
     deferred: Waiter
@@ -196,8 +198,8 @@ class Proposals:
     """
     Proposals that wait for their result. It's true while there are any.
 
-    Commands are gathered until their batch is due, and then appended to the log together. Until then nothing was done
-    for them, so that they can be refused.
+    Commands are gathered until their batch is due, and then appended to the log together. Before that they have had no
+    effect, so they can still be refused.
 
     :ivar gathered_count: the number of commands in the next batch.
     """
@@ -245,9 +247,9 @@ class Proposals:
         """
         Whether to append the batch now. Call this once a turn.
 
-        A batch costs each server as much as dozens of commands, so a small one waits for more. During a disk write it
-        waits for the end of that write. While nothing is being written it waits for a few turns, as long as each turn
-        brings more proposals. A lone proposal doesn't wait, because there may be no others.
+        A batch costs each server as much as dozens of commands, so a small batch waits for more. During a disk write it
+        waits for the end of that write. Otherwise it waits for a few turns, as long as each turn brings more proposals.
+        A single proposal doesn't wait, because there may be no others.
         """
         if self.gathered_count >= LARGE_BATCH:
             return True
@@ -269,7 +271,7 @@ class Proposals:
         return gathered
 
     def appended(self, first_index: int, term: int) -> None:
-        """The batch is in the log, from `first_index` on."""
+        """Note that the batch is in the log, from `first_index` on."""
         self._appended.append(_Appended(first_index, term, self._gathered, self._began, self.meters))
         self._gathered = deque()
 
@@ -307,7 +309,7 @@ class Proposals:
         return batches
 
     def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
-        """A leader has appended this batch to its log, from `first_index` on. `term` isn't below that of the others."""
+        """Note that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`."""
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
     def expire(self, now: float) -> None:
@@ -322,8 +324,8 @@ class Proposals:
         """
         Answer the proposals whose entries are in `run`, which was applied.
 
-        If a proposal waits for an entry of an earlier term, or of another one at its index, then its entry is lost. The
-        proposal fails with `OutcomeUnknown`.
+        A proposal's entry is lost if `run` has a later term, or has an entry of another term at the proposal's index.
+        Such a proposal fails with `OutcomeUnknown`.
 
         :param results: one for each entry of `run`; empty for entries that no client waits for.
         """
@@ -345,7 +347,7 @@ class Proposals:
         """
         Fail the appended proposals with an entry after `kept_index`.
 
-        The others keep waiting: an entry will be applied at their index, if only another one.
+        The other proposals keep waiting. An entry will be applied at their index, though it may not be theirs.
         """
         for appended in self._appended:
             appended.end(why, kept_index)
@@ -371,7 +373,7 @@ def _as_answer(error: BaseException) -> Exception:
 @dataclass(slots=True, eq=False)
 class Separate:
     """
-    The waiter for queries that have only arrived together. They may see different states, and none waits for another.
+    The waiter for independent queries that arrived together. They may see different states, and none waits for another.
 
     :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
     """
@@ -393,7 +395,11 @@ class Separate:
 
 
 class _Read(msgspec.Struct, eq=False):
-    """:ivar begun: the applied index and the first answers, if a slice has ended before the last one."""
+    """
+    A pending read.
+
+    :ivar begun: the applied index and the answers so far, if the slice of time ended before the last query.
+    """
 
     requests: Sequence[bytes]
     is_many: bool
@@ -402,7 +408,8 @@ class _Read(msgspec.Struct, eq=False):
 
     def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
         """Return the answers up to the end of the slice, or up to one that is `Unfinished`. At least one is new."""
-        # Only a snapshot can have replaced the state.
+        # Keep earlier answers only if the state is unchanged. No entry is applied meanwhile, but a snapshot may have
+        # replaced the state.
         answers = self.begun[1] if self.begun is not None and self.begun[0] == applied_index else []
         is_new = False
         for request in self.requests[len(answers) :]:
@@ -432,8 +439,8 @@ class Reads:
     """
     Reads that wait for their answer. It's true while there are any.
 
-    A read is new at first. Then the leader is asked, under one read id for all new reads, whether it still leads. Once
-    that is confirmed, the read waits until the state machine has applied everything up to an index. Thesis §6.4.
+    A read begins as *new*. Then the leader is asked to confirm that it still leads, under one read id for all new
+    reads. Once it has, the read waits until the state machine has applied everything up to the read index. Thesis §6.4.
 
     A confirmation counts for all reads with this id or a lower one. So after a change of the leader, it's enough to ask
     the new one for the last id.
@@ -483,7 +490,7 @@ class Reads:
 
     def confirm(self, read_id: int, index: int) -> None:
         """
-        A server led after these reads and all earlier ones had arrived. Answer them once `index` is applied.
+        Note that a leader has confirmed the reads up to `read_id`. They are answered once `index` is applied.
         """
         while self._asked and (first_id := next(iter(self._asked))) <= read_id:
             self.confirmed.append((index, self._asked.pop(first_id)))
@@ -544,7 +551,7 @@ class Reads:
 
     @property
     def holds_state(self) -> bool:
-        """Whether no entry may be applied now, because the rest of a read needs the state of its first answers."""
+        """Whether applying must pause, because a partly answered read needs the same state for its other queries."""
         return bool(self.confirmed and (reads := self.confirmed[0][1].reads) and reads[0].begun is not None)
 
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
@@ -573,7 +580,10 @@ class Reads:
                 self.confirmed.popleft()
 
     def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
-        """The first read lacks answers, or its last one is `Unfinished`. Return how many queries have left."""
+        """
+        Handle a first read that lacks answers, or whose last answer is `Unfinished`. Return how many of its queries
+        have left the queue.
+        """
         read, is_slow = reads[0], type(answers[-1]) is Unfinished
         requests, waiter = read.requests, read.waiter
         if not isinstance(waiter, Separate):
@@ -584,7 +594,7 @@ class Reads:
             self.count -= len(requests)
             self.finish(answers[-1], requests, read.is_many, waiter)
             return len(requests)
-        # Before any callback, which may refuse the rest.
+        # Update the read before any callback, since a callback may refuse the remaining queries.
         count, read.requests = len(answers), requests[len(answers) :]
         quick, slow = waiter.take(count - is_slow), waiter.take(is_slow)
         self.count -= count

@@ -102,19 +102,20 @@ class Session:
 def repeat_if_unknown(
     failure: Failure, propose: Callable[[], Deferred[Any]], clock: IReactorTime, deadline: float
 ) -> Any:
-    """Propose entries of a session again while their outcome is unknown. They have no effect twice."""
+    """Propose entries of a session again while their outcome is unknown. The session makes that idempotent."""
     if not isinstance(failure.value, OutcomeUnknown):
         return failure
 
     async def repeat(unknown: OutcomeUnknown) -> Any:
         while clock.seconds() < deadline:
             try:
-                # An earlier attempt may have been carried out before the session expired, or the user was removed.
+                # Such a refusal hides the outcome: an earlier attempt may have been applied before the session expired,
+                # or before the user was removed.
                 return [Failure(unknown) if hides_outcome(result) else result for result in await propose()]
             except OutcomeUnknown as error:
                 unknown = error
             except NOTHING_DONE:
-                # Nothing was done now, but perhaps before.
+                # This attempt had no effect, but an earlier one may have had.
                 break
         raise unknown
 

@@ -5,8 +5,8 @@ The child sees the state as it was at its fork. That is the state of the first a
 to wait for a child. Either was this server's state between the call and its answer, so a linearizable read stays
 linearizable, and a stale one keeps its bound.
 
-No result leaves a server that has stopped serving since the call, even if it serves again by then: `end` kills the
-children, and fails all that wait. Snapshots and digests have children of their own, and never wait for these.
+If the server stops serving, `end` kills the children and fails all waiting queries. So no such query gets a result,
+even if the server serves again by then. Snapshots and digests have their own children, and never wait for these.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from txraft.unfinished import Unfinished
 
 MAX_CHILDREN = 2
 MAX_WAITING = 100
-"""So many different queries run at a time, and so many more wait for a child."""
+"""At most `MAX_CHILDREN` different queries run at a time, and at most `MAX_WAITING` more wait for a child."""
 
 MAX_BYTES = 1 << 30
 """The memory that a child may need beyond what it shares with the server."""
 
 Work = Callable[[float], bytes]
-"""Computes a result from the state, within so many seconds."""
+"""Computes a result from the state. Its argument is the time limit in seconds."""
 
 
 @attrs.define(eq=False)
 class Run:
     """
-    One run of a slow query, for all who have asked for it.
+    One run of a slow query, shared by all callers that have asked for it.
 
     :ivar index: the last entry in the state that its child sees.
     :ivar seconds: how long that child has run.
@@ -81,7 +81,10 @@ class SlowQueries:
         self.delivering: Run | None = None
 
     def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
-        """Give `waiter` the answers from one state, like `Reads.add`. `first` is what one of the queries has given."""
+        """
+        Run `requests` again in a child, all on one state, and answer `waiter` as `Reads.add` describes. `first` is the
+        `Unfinished` answer of the query that was interrupted.
+        """
         machine = first.machine
 
         def work(limit_s: float) -> bytes:
@@ -99,7 +102,8 @@ class SlowQueries:
                 tell(waiter.errback, failure.value)
 
         if self._forker is None and len(requests) == 1:
-            # The method may have caught the interruption, and have an answer of its own.
+            # Without a fork, deliver the first attempt's answer. The method may have caught the interruption, and
+            # returned a result.
             deliver([bytes(first)])
         else:
             done = self.run(work, first.statement, tuple(requests))

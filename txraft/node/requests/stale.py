@@ -8,7 +8,7 @@ The age of the state is the time since the server has heard from a leader, or as
 counts only when the server has applied what was committed at its arrival. Otherwise a server that returns after an hour
 would look fresh at the first heartbeat.
 
-The age bounds nothing for certain, because a message may have been under way for long. No rule of Raft depends on it.
+The age is only an estimate, because a message may have been delayed on its way. No rule of Raft depends on it.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class _Contact(NamedTuple):
 
 class _Age:
     """
-    Finds out how old this server's state is. It looks at the core after each tick, so a message costs nothing.
+    Estimates how old this server's state is. It inspects the core after each tick, so it adds no cost to a message.
 
-    The core counts silence in ticks, but a process that was paused for an hour makes up only a few. So this notes the
-    clock's time, and takes that of the previous tick: the message has come after it.
+    The core counts silence in ticks, but a process that was paused for an hour makes up only a few ticks. So this class
+    uses the clock. It dates a message to the previous tick, which is the earliest time at which it can have arrived.
 
     :ivar current_at_ms: when this server has last known its state to be current; `_NEVER` if it hasn't since its start.
     :ivar ticked_at_ms: the time of the last tick.
@@ -62,7 +62,8 @@ class _Age:
     def tick(self, raft: Raft, now_ms: int) -> None:
         contact = self._contact(raft, now_ms)
         self.ticked_at_ms = now_ms
-        # The oldest contact stays until it is applied. Under load, the newest one never is.
+        # Keep the oldest contact until its entries are applied. Under load, the server would never catch up with the
+        # newest one.
         contact = self._unapplied = self._unapplied or contact
         if contact is None or not raft.is_restored or raft.applied_index < contact.commit_index:
             return
@@ -85,7 +86,7 @@ class _Age:
 
 
 class StaleReads:
-    """The stale reads of one server. None of its methods asks which user a client is."""
+    """The stale reads of one server. The caller must have checked the client's permissions."""
 
     def __init__(
         self,
@@ -166,8 +167,9 @@ class StaleReads:
 
     def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         if max_age_ms < self._age_ms <= self._server.settings.max_election_timeout:
-            # A healthy server is this old, so the others may refuse as well. The client would go round until its
-            # timeout, and take all its other calls along. An ordinary read meets any bound.
+            # `max_age_ms` is so small that even a healthy server misses it, so the other servers may refuse, too. The
+            # client would try them in turn until its timeout, and delay all its other calls. Do an ordinary read
+            # instead, which meets any bound.
             try:
                 self._submit_read(request, waiter)
             except Refusal as refusal:

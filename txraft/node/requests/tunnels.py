@@ -1,14 +1,14 @@
 """
 Tunnels: connections between two members, inside of Raft's links. A standby passes its clients' requests through one.
 
-A port for clients may only listen on 127.0.0.1, but the links always work and are authenticated. They have two
-drawbacks, which a tunnel hides:
+A server's port for clients may be unreachable, for example if it listens on 127.0.0.1. The links between members always
+work and are authenticated. They have two drawbacks, which a tunnel hides:
 
-- Heartbeats wait behind whatever was sent before them. So a tunnel cuts long messages into pieces, and has only a few
-  of them on the way.
+- Heartbeats wait behind whatever was sent before them. So a tunnel cuts long messages into pieces, and keeps only a few
+  pieces in flight.
 - A link may lose a frame. Then the tunnel closes, as a TCP connection would. So each message arrives at most once, and
-  in order. Each end has a random number, and the two exchange them before the first message. So a late frame can't
-  reach a later tunnel.
+  in order. Each end has a random number, and the two exchange them before the first message. So a delayed frame can't
+  be taken for one of a later tunnel.
 
 Frames are the payloads of `Report`s. They go only to servers with `Level.V0_5`.
 """
@@ -31,13 +31,13 @@ FRAME = b"\xd4"
 
 PIECE_BYTES = 64 << 10
 WINDOW = 4
-"""So many frames with messages may be on the way. Each has at most `PIECE_BYTES`, and at most `max_append_bytes`."""
+"""The most frames with messages that may be in flight. Each has at most `PIECE_BYTES` and `max_append_bytes`."""
 
 FULL_BYTES = 16 << 20
-"""A tunnel with so much that waits to be sent is full. Its users then begin nothing new."""
+"""A tunnel is full when this many bytes wait to be sent. Its users then begin no new request."""
 
 TICK_S = 0.25
-"""How often each end sends a frame at least, and looks at the link."""
+"""At this interval, each end checks the link and sends a frame, even an empty one."""
 
 _OVERHEAD_BYTES = 8
 
@@ -167,11 +167,11 @@ class Tunnel:
         _send(self._server, self.peer_id, _Frame(self.source, self.target, self._sent, self._received, pieces, is_cut))
 
     def _tick(self) -> None:
-        """A pause of this process counts as one tick."""
+        """Send a keep-alive, and close the tunnel if the peer is gone. A pause of this process counts as one tick."""
         server = self._server
         self._silent_ticks += 1
         is_silent = (self._silent_ticks - 2) * TICK_S >= server.settings.forward_timeout / 1000
-        # A peer that stops closes its links, and its last frames may be here already.
+        # Stay open while received frames wait. A peer that stops closes its link, but its last frames still count.
         if is_silent or not (self._incoming or _is_linked(server, self.peer_id)):
             self.close()
             return
@@ -236,7 +236,7 @@ class Tunnels:
         try:
             frame = _frames.decode(payload[1:])
         except (ValueError, RecursionError, msgspec.DecodeError):
-            # The next frame shows the gap.
+            # Ignore it. The next frame shows that one is missing, and closes the tunnel.
             return True
         opened, accepted = self._opened.get(sender), self._accepted.get(sender)
         if opened is not None and opened.source == frame.target and not opened.is_closed:

@@ -2,14 +2,14 @@
 Watches: queries that get a new answer when the state has changed.
 
 After entries were applied, this server evaluates the queries again on its own state machine. It begins with those that
-it evaluated least recently, and rests after each slice. So watches can't take all of its time, however many there are.
-Under load, a watch skips answers, but never the last one.
+it evaluated least recently, and pauses after each slice of time. So watches can't take all of its time, however many
+there are. Under load, a watch may skip intermediate answers, but never the last one.
 
 A slow query runs in a child, for all its watches at once; see `txraft.node.requests.slow_queries`. Then that query
-rests, also if its clients ask again. So the number of forks doesn't grow with the number of writes.
+isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of writes.
 
-A server that has lost the leader would watch an old state. So it asks regularly how far its state must be, as for any
-read. If it gets no answer, it ends all watches, and the clients go to another server.
+A server that has lost the leader would watch an old state. So it regularly asks the leader for the read index, as for
+any read. If it gets no answer, it ends all watches, and the clients go to another server.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from txraft.unfinished import Unfinished
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
 REST = 4
-"""How many times longer than a slice the pause after it is. The same holds for the run of a slow query."""
+"""The pause after a slice, or after the run of a slow query, is this many times as long as that work took."""
 MIN_SLOW_REST_S = 1.0
 
 CONFIRM_S = 2.0
-"""How often this server makes sure that its state isn't outdated."""
+"""How often this server confirms with the leader that its state is current."""
 
 
 @attrs.define(eq=False)
 class _Watch:
     """
     :ivar index: the applied index at which the query was last evaluated.
-    :ivar min_index: that at which the watch began. The answer from an earlier state would go back.
+    :ivar min_index: the applied index when the watch began. An answer from an earlier state would go back in time.
     """
 
     request: bytes
@@ -55,10 +55,10 @@ class _Watch:
 @attrs.define(eq=False)
 class _Slow:
     """
-    A slow query whose child runs, or that rests. Its watches wait here meanwhile.
+    A slow query whose child is running, or that pauses after a run. Its watches wait here meanwhile.
 
     :ivar rest: None while the child runs.
-    :ivar answer: the newest one, from the state at `index`. That is 0 until there is one.
+    :ivar answer: the newest answer, from the state at `index`. `index` is 0 until there is an answer.
     """
 
     watches: dict[Deferred[Any], _Watch] = attrs.Factory(dict)
@@ -96,7 +96,10 @@ class Watches:
         return len(self.waiting) + sum(len(each.watches) for each in self._slow.values())
 
     def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
-        """If a query is slow, and its last answer is no news, return the index for `wait`. Else None: read first."""
+        """
+        Return the index for `wait` if this query is slow and the caller knows its last answer. That saves a fork.
+        Return None if the caller must read first.
+        """
         slow = self._slow.get(request)
         if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
             return None
@@ -182,7 +185,7 @@ class Watches:
             self.waiting.move_to_end(waiter)
 
     def _has_ended(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
-        """Give the caller an answer that is news, or an error."""
+        """End the watch if `answer` is new or is an error, and deliver it. Return whether the watch has ended."""
         try:
             is_news = isinstance(answer, Exception) or watch.is_news(answer)
         except Exception as error:
