@@ -1,16 +1,18 @@
 """
 Which cluster a server belongs to, and how a cluster is bootstrapped. `docs/identity.md` has the rule for users.
 
-`servers` in raft.conf is a wish, not a log entry. An empty server writes entry 1 only when every listed server has
-answered, is empty, and has the same list. That entry names their data directories, and these give the cluster its id.
-Any other empty server waits until a leader or a candidate asks for its data directory. This covers a server that has
-answered, and has crashed before it wrote entry 1: that entry names it, so it joins, and may vote at once.
+`servers` in raft.conf is only the bootstrap list; the log defines the members. An empty server writes entry 1 only when
+every listed server has answered, is empty, and has the same list. That entry names their data directories, from which
+the cluster's id is computed. Any other empty server waits until a leader or a candidate asks for its data directory. An
+example is a server that has answered, and has crashed before it wrote entry 1. That entry names it, so it joins, and
+may vote at once.
 
 A server that is added later is named with its data directory only by the entry that makes it a voter. Otherwise, empty
 servers could elect a member that doesn't know that it was removed.
 
-The first entries of releases before 0.3 name no data directories, so the leader appends an entry that does as soon as
-it has met a server. A server that has only their entry 1, and has never had a leader, counts as empty.
+Releases before 0.3 named no data directories in their first entries. So the leader appends an entry with a server's
+data directory as soon as it has met that server. A server that has only such an old entry 1, and has never had a
+leader, counts as empty.
 
 Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txraft.net.handshake` on connections.
 """
@@ -38,9 +40,9 @@ from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
 
 REDIAL_S = 1.2
 """
-Within this time after a server's start, the members of an earlier cluster have connected to it, if they can.
+If a server belonged to a cluster earlier, the reachable members connect to it within this time after its start.
 
-A server waits for that long if it bootstraps without the answers of a whole list: alone, or by `raftctl bootstrap`.
+So a server waits this long before it bootstraps alone, or by `raftctl bootstrap` without some listed servers.
 """
 
 _log = Logger()
@@ -54,7 +56,7 @@ def first_membership(servers: Iterable[Identity]) -> Membership:
 
 
 def wish_of(settings: NodeSettings) -> str:
-    """Return a digest of the cluster that a server's raft.conf wishes for; empty if that doesn't list the server."""
+    """Return a digest of the cluster's name and the bootstrap list; empty if the list doesn't name this server."""
     if settings.server_id not in settings.bootstrap:
         return ""
     text = "\n".join([settings.cluster_id, *sorted(settings.bootstrap)])
@@ -77,7 +79,7 @@ def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> s
         return newest if ids.recoveries(newest) else committed if ids.has_epoch(committed) else known
     if first := _cluster_of_entry_1(identity, raft):
         return first
-    # Not from the log, whose first entries may be from before a recovery.
+    # Take the leader's id. This server's log may begin with entries from before a recovery, which have an old id.
     leader = transport.identities().get(raft.leader_id or "")
     return leader.cluster_id if leader is not None else ""
 
@@ -91,7 +93,8 @@ def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
 
 def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
     """
-    Yield a reason while a restored server lacks all other listed ones. Each of them may have been restored, too.
+    Yield a reason while a restored server is the only member, although `servers` lists others. The operator may have
+    restored each of them, and so made separate clusters.
 
     :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
     """
@@ -122,7 +125,7 @@ _MAY_HAVE_DATA = (_Answer.HAS_DATA, _Answer.OLD_RELEASE, _Answer.REFUSES)
 
 class Belonging:
     """
-    Finds the cluster of one server, or bootstraps it. Keeps `LocalServer.identity`, disk and transport in step.
+    Finds the cluster of one server, or bootstraps it. Gives its id to `LocalServer.identity`, disk and transport.
 
     :ivar others: the other listed servers; none if this one isn't listed.
     """
@@ -138,7 +141,7 @@ class Belonging:
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
         self.noted: Membership | None = None
-        """Once the whole id is stored, only another membership than this one can change the id."""
+        """The membership at which the whole id was stored. `note` has nothing to do until the membership changes."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
         server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
@@ -181,8 +184,8 @@ class Belonging:
         """
         Return whether entry 1 may name this server, and has yet to reach its disk. The id is stored after that entry.
 
-        A server that starts with an id and an empty log may have lost entries, and has no vote. After a crash between
-        the two writes, a new cluster could so be left without a majority for ever.
+        The order matters. A server that starts with an id and an empty log may have lost entries, so it doesn't vote.
+        If the id came first, a crash between the two writes could leave a new cluster without a majority for ever.
         """
         log = self._raft.log
         if log.durable_index or self._stored_id or not self._wish:
@@ -271,14 +274,14 @@ class Belonging:
         while self._requests:
             self._requests.pop(0).errback(refusal)
 
-    # -- a list of one
+    # -- a bootstrap list with only this server
 
     def claimed(self, claimant: str) -> None:
         """
-        Handle that `claimant`'s cluster has this server as a member, with another data directory.
+        Handle a peer, `claimant`, whose cluster has this server as a member, but with another data directory.
 
-        If this server has bootstrapped alone, it has probably lost that directory, and must not serve an empty state in
-        its place. After a restore or a recovery, an operator has chosen this server's data.
+        If this server has bootstrapped alone, it has probably lost that directory. It stops, since it must not serve an
+        empty state instead. After a restore or a recovery it goes on, because an operator has chosen its data.
         """
         us = self._server.identity.server_id
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
@@ -289,7 +292,7 @@ class Belonging:
                 "have written here. Move the data directory away, list all members in `servers`, and start this "
                 f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
             )
-            # A supervisor would restart it, and it would serve until the next claim.
+            # Bar later starts, too. A supervisor would restart the server, and it would serve until the next claim.
             self._store.bar(str(error)).addErrback(self._server.on_failure)
             self._server.fail_with(error)
 
@@ -330,10 +333,10 @@ Position = tuple[int, int]
 
 class PeerDisks:
     """
-    The last known position of each peer's disk. So this server notices a peer that starts with an old copy of its disk.
+    The last known position of each peer's disk, to notice a peer that starts with an old copy of its disk.
 
-    A leader learns it from acknowledgements, and remembers it after its leadership. Other servers know at least in
-    which terms a peer has led. Nothing is remembered over a restart.
+    A leader learns the positions from acknowledgements, and keeps them after its leadership. Other servers know at
+    least in which terms a peer has led. The positions are lost at a restart.
     """
 
     def __init__(self, raft: Raft) -> None:

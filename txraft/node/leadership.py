@@ -1,11 +1,12 @@
 """
 Who should lead. Elections choose any server with a complete log; transfers then move the leadership to the best one.
 
-Each server tells its leader whether it is ready, and its priority. Only a ready voter is a successor
+Each server tells its leader whether it is ready, and its priority. Only a ready voter can be a successor
 (`Leader.successors`). The leader transfers its leadership for the first of these reasons that holds:
 
-1. It stops, or can't serve: it replays its log, is quarantined, or has had no space for commands for a while.
-2. Other servers are preferred, such as the sources of a rebuild. The reasons below never leave the preferred servers.
+1. It is stopping, or can't serve: it replays its log, is quarantined, or has had no space for commands for a while.
+2. Other servers are preferred, such as those whose state a rebuild needs. The reasons below only choose among the
+   preferred servers.
 3. It is much slower than a successor. If all are slow, nothing changes.
 4. A successor has a higher `leader_priority`, and has been ready for a while.
 5. It is about to pause, and asks for a transfer: see `Succession.step_aside`.
@@ -35,7 +36,7 @@ from txraft.node.local_server import LocalServer, Phase
 from txraft.node.state import Applier, State
 
 LOOK_S = 0.1
-"""How often a leader asks who should lead."""
+"""How often a leader checks whether another server should lead."""
 
 RETRY_S = 1.0
 """How long a leader waits after an attempt to transfer. Writes wait during each attempt."""
@@ -47,7 +48,10 @@ NO_ROOM_TIMEOUTS = 10
 """A leader without space for commands transfers its leadership after this many election timeouts."""
 
 STEADY_S = 10.0
-"""How long a server must have been ready to take over for its priority. Each repeat doubles that, up to `REST_S`."""
+"""
+How long a server must have been ready before it gets the leadership for its priority. If it has to be asked again, this
+time doubles, up to `REST_S`.
+"""
 
 REST_S = 600.0
 """For this long, priorities don't undo an operator's transfer, or one away from a slow leader."""
@@ -56,7 +60,7 @@ MAX_DRAIN_S = 2.0
 """How long new proposals wait for the earlier ones before the transfer begins."""
 
 SHOWN_S = 60.0
-"""For this long, `raftctl why` tells of a transfer away from a slow leader."""
+"""For this long, `raftctl why` reports a transfer away from a slow leader."""
 
 PERIOD_S = 1.0
 SLOW_PERIODS = 3
@@ -65,10 +69,13 @@ FACTOR = 4
 """How many times slower a leader must be. Equal disks differ by up to 2, since an entry may wait for a write to end."""
 
 NOTABLE_S = 0.05
-"""A smaller delay isn't worth an election: for each write of the disk, or for a period of the state machine."""
+"""A smaller delay isn't worth an election. This applies to one disk write, or to one period of applying commands."""
 
 NOTABLE_COMMAND_S = 0.0005
-"""A quicker state machine is never called slow. A leader has more work than its followers, and that shows there."""
+"""
+A state machine that needs less for a command never counts as slow. At such speeds, the leader's other work would
+distort the comparison.
+"""
 
 Preference = Callable[[], Collection[str] | None]
 """Returns the ids of the servers that should lead, or None if any may. A leader asks ten times a second."""
@@ -79,7 +86,8 @@ class _Transfer:
     """
     A decision to transfer. `why` follows the word "because".
 
-    :ivar write_s: if the leader's disk is the reason, its time for a write. Likewise `command_s` for its state machine.
+    :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
+        its state machine is the reason.
     """
 
     successor: str
@@ -95,9 +103,10 @@ class _Transfer:
 
 class Succession:
     """
-    One server's part in the rule: it says whether it is ready, and as a leader it chooses its successor.
+    Applies this module's rule on one server: reports whether it is ready, and as a leader chooses its successor.
 
-    :ivar preferred: each function narrows the choice of those before it, unless none of its servers can lead.
+    :ivar preferred: functions that name the servers that should lead. Each narrows the choice of the earlier ones,
+        unless none of its servers can lead.
     :ivar planned: a transfer that waits for earlier entries. Proposals must wait, too: an entry that isn't committed
         and on this disk at the transfer would end with `OutcomeUnknown`.
     :ivar has_work: whether to call `note` at the end of each flush.
@@ -154,7 +163,7 @@ class Succession:
         self.has_work = True
 
     def note(self, raft: Raft) -> None:
-        """Measure, and begin the planned transfer when its time has come."""
+        """Measure this server's speed, and begin the planned transfer once the earlier entries are committed."""
         now, leader = self._clock.seconds(), raft.role if isinstance(raft.role, Leader) else None
         if leader is not self._leader:
             self._leader, self.planned, self._ready_since = leader, None, {}
@@ -175,7 +184,8 @@ class Succession:
             return succeed(None)
         successor = leader.reconfiguration.transfer_to or next(iter(self._best(self._ready(leader))), None)
         if successor is None:
-            # As when all servers stop. If some go on, their verdict says what is wrong.
+            # This is normal when all servers stop, so it is no warning. If some go on, their health reports the
+            # problem.
             self._log.info("stopping as the leader: no other voter is ready to lead")
             return succeed(None)
         self._log.info("transferring the leadership to {successor} before the stop", successor=successor)
@@ -186,7 +196,7 @@ class Succession:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this server says of itself that it could lead: it can serve, has caught up, and isn't stopping."""
+        """Whether this server reports that it could lead: it can serve, has caught up, and isn't stopping."""
         raft = self._server.live_raft()
         return raft is not None and raft.readiness is Readiness.READY
 
@@ -199,7 +209,7 @@ class Succession:
             self.planned, self.has_work = _Transfer(candidates[0], why, self._clock.seconds()), True
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
-        """Return a sentence if a transfer that an operator orders now won't last."""
+        """Return a sentence for the operator if a transfer to this server won't last; else an empty list."""
         raft = self._server.live_raft()
         if raft is None or not isinstance(leader := raft.role, Leader):
             return []
@@ -216,7 +226,7 @@ class Succession:
         return [f"A server with a higher leader_priority ({names}) takes over again in {REST_S / 60:g} minutes."]
 
     def reasons(self) -> Iterator[Reason]:
-        """Tell of servers that replay, and of a recent transfer away from a slow leader. See `RaftNode.checks`."""
+        """Report servers that replay, and a recent transfer away from a slow leader. See `RaftNode.checks`."""
         raft = self._server.live_raft()
         if raft is None:
             return
@@ -224,7 +234,8 @@ class Succession:
             sentence = "This server replays the log, and can't serve until it has caught up."
             yield Reason("replaying", f"{sentence} {_applied(raft)}", is_out=True)
         if isinstance(leader := raft.role, Leader):
-            # A server's first report comes after its first answer. The cluster must not look healthy in between.
+            # The leader reports this for its followers, too. A server's own report arrives later than its first answer,
+            # and the cluster must not look healthy in between.
             for server_id, peer in sorted(leader.progress.items()):
                 if peer.readiness == Readiness.REPLAYING and not self._server.is_down(leader, server_id):
                     sentence = f"{server_id} restores its state or replays the log, and can't serve until that is done."
@@ -235,7 +246,7 @@ class Succession:
             yield Reason("slow_leader", sentence)
 
     def _tell(self, raft: Raft, now: float) -> None:
-        """Set what this server says of itself in its answers to a leader."""
+        """Set the readiness and the priority that this server sends in its answers to a leader."""
         server = self._server
         if server.is_replaying:
             readiness = Readiness.REPLAYING
@@ -262,7 +273,9 @@ class Succession:
         return able
 
     def _candidates(self, leader: Leader) -> list[str]:
-        """Return the servers that may take over from a leader that could stay, the best first."""
+        """
+        Return the successors for an optional transfer, the best first. None of them is less preferred than the leader.
+        """
         raft = leader.raft
         if raft.membership.is_changing:
             return []
@@ -279,7 +292,7 @@ class Succession:
         if not ready or self.planned is not None or leader.reconfiguration.transfer_to is not None:
             return
         if why := self._why_unable(now):
-            # Waiting for earlier entries is no use: this server may never write or apply them.
+            # Don't wait for earlier entries: this server may never write or apply them.
             self._had_room_at = now
             self._begin(leader, _Transfer(successors[0], why, now), now)
         elif raft.server_id not in (best := self._best([raft.server_id, *ready])):
@@ -310,7 +323,8 @@ class Succession:
             asked_at, wait_s = self._takeovers.get(server_id, (now, STEADY_S))
             wait_s = wait_s if now < asked_at + 2 * REST_S else STEADY_S
             if now >= self._ready_since[server_id] + wait_s:
-                # If this server leads again soon, the other one has failed to take over, or to stay.
+                # Wait longer next time. If this server leads again soon, the other server has failed to take over or to
+                # stay the leader.
                 self._takeovers[server_id], self._ready_since[server_id] = (now, min(2 * wait_s, REST_S)), now
                 return _Transfer(server_id, f"that server has leader_priority={peer.priority}, and this one {own}", now)
         return None
@@ -386,7 +400,8 @@ class _Backlog:
             return
         if raft.log.term(raft.applied_index) == raft.term:
             self.is_behind = round_s >= self._limit_s
-            # A server whose rounds get no shorter is slow or overloaded. That has other reasons and remedies.
+            # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
+            # problem with other remedies.
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying, self._has_caught_up = False, True
             self._goal_index, self._began_at, self._last_round_s = _commit_index(raft), now, round_s
@@ -406,7 +421,7 @@ def _applied(raft: Raft) -> str:
 
 @attrs.define
 class _Probe:
-    """An entry on its way to the leader's disk. `quick` are the peers that had it when it was committed."""
+    """An entry whose write and commit are being timed. `quick` are the peers that had it when it was committed."""
 
     index: int
     appended_at: float
@@ -416,7 +431,7 @@ class _Probe:
 
 @attrs.define
 class _Writes:
-    """The probes of one period: how long they took in all, on this disk and until they were committed."""
+    """The probes of one period: their total time until they were on this disk, and until they were committed."""
 
     count: int = 0
     own_s: float = 0.0
@@ -426,7 +441,7 @@ class _Writes:
 
 class SlowLeader:
     """
-    Measures the speed of one server, and finds a quicker one if it leads. It follows one entry a tick at most.
+    Measures the speed of one server, and finds a quicker one if this server leads. It times at most one entry a tick.
 
     A leader answers a write when its own disk has the entry and its own state machine has applied it. So it compares:
 
@@ -437,7 +452,8 @@ class SlowLeader:
 
     :ivar wants_probe: whether to call `begin_probe` when commands were appended.
     :ivar last_transfer: the last one that this server began because it was slow.
-    :ivar rests_until: until then, this server reports neither speed nor priority. So the leadership doesn't come back.
+    :ivar rests_until: until then, this server reports neither speed nor priority, so that it isn't made the leader
+        again.
     """
 
     def __init__(self, server: LocalServer, applier: Applier, candidates: Callable[[Leader], list[str]]) -> None:
@@ -455,7 +471,7 @@ class SlowLeader:
 
     @property
     def is_probing(self) -> bool:
-        """Whether an entry is being followed."""
+        """Whether this leader is timing an entry, to compare its disk with the followers'."""
         return self._probe is not None
 
     @property
@@ -468,7 +484,8 @@ class SlowLeader:
         self.wants_probe = self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
         if raft.patience.ticks > raft.settings.max_election_ticks:
-            # The followers may still be in the same slow command. If they are much quicker, they elect another leader.
+            # The followers may still be applying the same slow command. If they are much quicker, they elect another
+            # leader by themselves.
             self.count_anew()
         if not is_current and (self._leader is None or self._server.is_replaying):
             # The time for old commands says nothing about the present ones.
@@ -476,7 +493,7 @@ class SlowLeader:
             raft.apply_ns = 0
 
     def begin_probe(self, leader: Leader) -> None:
-        """Follow the last entry, which was just appended."""
+        """Begin to time the last entry, which was just appended."""
         self._probe = _Probe(leader.raft.log.last_index, self._server.clock.seconds())
         self.wants_probe = False
 
@@ -544,12 +561,13 @@ class SlowLeader:
         return _Transfer(peer, why, now, command_s=own_s)
 
     def _rest_while_slow(self, command_s: float, now: float) -> None:
-        """Begin the rest again if this server is about as slow as it was at its transfer."""
+        """Extend `rests_until` if this server is still about as slow as it was at its transfer."""
         write_s, self._longest_write_ticks = self._longest_write_ticks * self._server.settings.tick_s, 0
         last = self.last_transfer
         if last is None or now >= self.rests_until:
             return
-        # The others needed a quarter of the time at most, and a probe may have waited for two writes.
+        # The threshold is a third: the others needed a quarter of the time at most, and a probe may have waited for two
+        # writes.
         is_unchanged = 3 * write_s >= last.write_s or 3 * command_s >= last.command_s
         self._unchanged_periods = self._unchanged_periods + 1 if is_unchanged else 0
         if self._unchanged_periods >= SLOW_PERIODS:

@@ -13,11 +13,15 @@ from txraft.core.raft import Raft
 from txraft.seams import ITransport
 
 CLAIM_TIMEOUTS = 3
-"""A server claims the members in its log after so many election timeouts without a sign of a leader."""
+"""
+A follower claims the members in its log after this many election timeouts without a leader.
+
+To *claim* a peer is to tell it that it is a member of this cluster. See `Belonging.claimed`.
+"""
 
 
 class Links:
-    """Tells the transport which peers the core needs, and the core which data directories these have."""
+    """Tells the transport which peers the core needs, and tells the core which data directories these peers have."""
 
     def __init__(self, raft: Raft, transport: ITransport, listed: Sequence[str], met: Callable[[Raft], None]) -> None:
         self._raft, self._transport, self._listed, self._met = raft, transport, listed, met
@@ -39,7 +43,7 @@ class Links:
             self.introduce(self._raft)
 
     def introduce(self, raft: Raft) -> None:
-        """Tell the core what the handshakes have said."""
+        """Give the core the peers' data directories and levels, as known from the handshakes."""
         peers = self._transport.identities()
         raft.introduce({server_id: peer.incarnation for server_id, peer in peers.items()})
         raft.may_share_under = tuple(server_id for server_id, peer in peers.items() if peer.level >= Level.V0_5)
@@ -50,8 +54,8 @@ def _knows_the_members(raft: Raft) -> bool:
     """
     Return whether no server is known to have a newer membership than this one.
 
-    A server that has just started, or catches up, may have members that were removed long ago. So the leader speaks for
-    the cluster, and the others only if there is none.
+    A server that has just started, or catches up, may have members that were removed long ago. So normally only the
+    leader trusts its membership. The others do so only after a while without a leader.
     """
     if raft.leaderless_ticks < CLAIM_TIMEOUTS * raft.settings.max_election_ticks:
         return raft.role.leader_id == raft.server_id
@@ -59,7 +63,7 @@ def _knows_the_members(raft: Raft) -> bool:
 
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:
-    """Return what `Links.contacts` depends on. It is quicker, and hardly any turn of a server changes it."""
+    """Return the values that `Links.contacts` depends on. Comparing them in each flush is quicker than calling it."""
     index, role = raft.memberships.current_index, raft.role
     progress_count = len(role.progress) if isinstance(role, Leader) else 0
     named = named_servers(raft) if role.leader_id is None else ()
@@ -79,7 +83,7 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
 
     - the previous members, until the current membership is committed;
     - the leader, which may have removed itself, or may have been added by an entry that isn't here yet;
-    - the servers that others named to this one, which looks for the leader;
+    - while this server looks for the leader, the servers that its peers have named;
     - at a leader, removed servers that have yet to learn of their removal.
     """
     now, before = raft.membership, raft.memberships.at(raft.memberships.current_index - 1)
@@ -97,7 +101,8 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
         Contact(
             server_id,
             known[server_id].address(server_id),
-            # A removed server may have got another data directory since, and been added in vain.
+            # Use the data directory that the server had at its removal. It may have another one now, from a failed
+            # attempt to add it again.
             departing[server_id].incarnation if server_id in departing else known[server_id].incarnation(server_id),
             is_leaving=is_leading and server_id not in now.members,
         )

@@ -1,4 +1,4 @@
-"""What all parts of a node share: who this server is, its core, and whether it may still act."""
+"""What all components of a node share: this server's identity, its core, and whether it may still act."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Phase(IntEnum):
 
 class LocalServer:
     """
-    This server, as its parts see it. The parts know nothing else of `RaftNode`.
+    This server, as its components see it. They know nothing else of `RaftNode`.
 
     :ivar live: see `live_raft`.
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas.comparison`.
@@ -67,7 +67,7 @@ class LocalServer:
 
     @property
     def can_serve(self) -> bool:
-        """Whether this server's state is fit to answer clients. If not, it is no successor, and stays no leader."""
+        """Whether this server's state is fit to answer clients. If not, it can't be a successor or stay the leader."""
         return not (self.is_replaying or self.is_quarantined or self.is_unconfirmed)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
@@ -90,16 +90,17 @@ class LocalServer:
             self.clock.callLater(0, self._armed_flush)
 
     def note_commands(self, raft: Raft, began: float) -> None:
-        """This server has applied entries since this time, and used up its slice. See `txraft.core.patience`."""
+        """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.patience`."""
         ticks = int((self.clock.seconds() - began) / self.settings.tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
 
     def note_queries(self, began: float) -> None:
         """
-        This server has evaluated queries since this time. If that took long, a leader sends a heartbeat next.
+        Call this after evaluating queries since `began`. If that took long, a leader sends a heartbeat next.
 
-        A turn has only one tick. With a query of 40 ms in each turn, the ticks alone would send one each 320 ms.
+        A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
+        only every 320 ms.
         """
         if self.clock.seconds() - began > self.settings.tick_s / 2:
             raft = self.live_raft()
@@ -112,7 +113,7 @@ class LocalServer:
         self._flush()
 
     def on_failure(self, failure: Failure) -> None:
-        """Stop for good, because a Deferred has failed that must not."""
+        """Stop for good. This is the errback for Deferreds whose failure is fatal."""
         assert failure.value is not None
         self.fail_with(failure.value)
 

@@ -1,5 +1,5 @@
 """
-What a state machine does without a client: its timers, and the commands that it has the leader append.
+What a state machine does without a client: its timers, and the commands that it asks the leader to append.
 
 A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
 command when a timer is due, the leader appends an entry without a command.
@@ -18,14 +18,15 @@ RETRY_MS = 1000
 
 MAX_SILENCE_MS = 60_000
 """
-While a timer is set, the log tells the time at least this often.
+While a timer is set, the leader appends an entry with the time at least this often.
 
-After a restart of all servers, time goes on from the last entry. So no timer is later than this because of that.
+After a restart of all servers, time goes on from the last entry. So such a restart loses at most this much time that
+had passed before the stop.
 """
 
 
 def check_timer(raft: Raft, state: State) -> None:
-    """If this server leads, append an entry if the machine's timer is due, or it has a command. Call this each tick."""
+    """As the leader, append an entry if a timer is due or the machine has a command. Call this each tick."""
     leader = raft.role
     if not isinstance(leader, Leader) or raft.holds_time:
         return
@@ -57,7 +58,7 @@ def _needs_entry(raft: Raft, state: State) -> bool:
     if last_ms < due_ms:
         return True
     if raft.applied_index < log.last_index:
-        # Such an entry may be on its way already.
+        # An entry that fires the timer may be in the log already.
         return False
     # The last command may have set a timer that was due at once.
     is_new = log.last_index > log.base_index and log.kind(log.last_index) is not EntryKind.NOOP

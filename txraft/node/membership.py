@@ -31,8 +31,8 @@ Outcome = Membership | Exception | None
 @attrs.frozen
 class _Waiter:
     """
-    A pending request. `outcome` is asked at every flush. `if_stopped` makes the error for the case that this server
-    stops first; its arguments are the reason, and the error for requests that have done nothing.
+    A pending request. `outcome` is called at every flush. `if_stopped` returns the error for the case that this server
+    stops first. It gets the reason for the stop, and the error for requests that have had no effect.
     """
 
     deferred: Deferred[Membership]
@@ -110,7 +110,7 @@ class PendingChanges:
         self, leader: Leader, server_id: str, is_over: Callable[[], bool], is_ordered: bool = False
     ) -> Deferred[Membership]:
         """
-        Ask `leader` to hand the leadership over to `server_id`. Fires when that server leads.
+        Ask `leader` to transfer the leadership to `server_id`. Fires when that server leads.
 
         :param is_over: whether the time is up. It only counts while no leader is known.
         :param is_ordered: an operator asks for the transfer.

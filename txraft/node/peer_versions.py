@@ -1,9 +1,10 @@
 """
-Rolling upgrades: what is new begins when all members know it.
+Rolling upgrades: a new feature is activated when all members support it.
 
 That holds for a new release of txraft (`txraft.core.levels`), and for a new version of the state machine
-(`IVersionedMachine`). But the versions of a typed machine become active with its code: see `append_versions`. Only the
-leader decides, because another server's membership may be old. The others learn the decision from the log.
+(`IVersionedMachine`). The versions of a typed machine are an exception: they become active with its code, see
+`append_versions`. Only the leader decides, because another server's membership may be old. The others learn the
+decision from the log.
 """
 
 from __future__ import annotations
@@ -35,11 +36,12 @@ class Upgrades:
         self._machine: Any = IVersionedMachine(machine, None)
         self._extras = extras_of(machine)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
-        # A typed machine would append an upgrade for each new level. So a machine names the newest one that matters.
+        # The machine names the newest level that matters to it. Otherwise, a typed machine would append an upgrade for
+        # each new level.
         self._machine_levels = Level(self._extras.newest_level), Level.V0_3
         self.switching: Any = self._extras.switching
         self._migrating: tuple[Leader | None, int] = None, 0
-        """The leadership that has appended the last entry of a migration, and that entry."""
+        """The leadership that has last appended an entry of a migration, and the index of that entry."""
         self._transport = server.transport
         self._token_floor = TokenFloor(server, self._extras)
         self.is_settled = False
@@ -54,7 +56,8 @@ class Upgrades:
         """Call this before the first flush."""
         self._token_floor.start(raft)
         if self._server.may_owe_floor:
-            # A server of release 0.3 would stop at that entry, so it can't join. This server is the only voter.
+            # A server of release 0.3 would stop at the entry with the floor, so keep it out. This server is the only
+            # voter, so no member is affected.
             self.found(Level.V0_4)
 
     @property
@@ -67,7 +70,7 @@ class Upgrades:
         return max(self._server.found_level, of_log)
 
     def found(self, level: Level) -> None:
-        """The state shows that the cluster uses this level."""
+        """Note that the cluster uses this level, as the state shows."""
         self._server.found_level, self.is_settled = max(self._server.found_level, level), False
 
     def all_know(self, level: Level) -> bool:
@@ -87,7 +90,7 @@ class Upgrades:
         return [server_id for server_id in others if server_id not in known or known[server_id].level < level]
 
     def _raise_level(self, raft: Raft) -> None:
-        """Begin what all members know by now."""
+        """Activate the features that all members support by now."""
         # Release 0.1 drops the elapsed time of entries, and refuses snapshots that have it. A member without a data
         # directory id has never been there, so it has no old release to upgrade from.
         leader = raft.role if isinstance(raft.role, Leader) else None
@@ -105,7 +108,7 @@ class Upgrades:
         if not self.is_settled:
             self._raise_level(raft)
         leader = raft.role
-        # A machine may have a length, and be false.
+        # Compare with None: a machine with `__len__` may be false.
         if self._machine is None or not isinstance(leader, Leader):
             return
         if leader.reconfiguration.catching_up:
@@ -137,7 +140,7 @@ class Upgrades:
         self._append(leader, self._machine.next_upgrade(self._extras.newest_level, True), with_version=True)
 
     def _append(self, leader: Leader, upgrade: bytes, with_version: bool) -> None:
-        # Without a reservation, because it must not come after a client's command that has one.
+        # Skip the reservation, which could fail. The upgrade must come before the commands that have reserved space.
         leader.append_unreserved(EntryKind.COMMAND, upgrade)
         self._proposed = leader, upgrade
         if with_version:
@@ -145,7 +148,7 @@ class Upgrades:
 
     @property
     def holds_commands(self) -> bool:
-        """Whether this server, if it leads, must append no command: it owes a floor, or a migration hasn't ended."""
+        """Whether a leader must append no command, because a token floor is due or a migration hasn't ended."""
         if self._server.may_owe_floor and not self._server.holds_commands:
             return True
         if self.switching is None:
@@ -159,7 +162,9 @@ class Upgrades:
         return self._migrating[0] is not None
 
     def may_migrate(self, leader: Leader) -> bool:
-        """Return whether the leader may append an entry of a migration. Its state must show all earlier ones."""
+        """
+        Return whether the leader may append an entry of a migration. It must have applied all earlier such entries.
+        """
         raft = leader.raft
         is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
         return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
@@ -174,7 +179,8 @@ class Upgrades:
         if leader is not self._leader:
             self._leader, self._earlier_index = leader, raft.log.last_index if raft.log.has_commands() else 0
         if self._machine.version_in_force:
-            # A recovered server doesn't wait for the empty ones that it adds. So its floor meets the new version.
+            # A recovered server doesn't wait for the empty servers that it adds. So the new version is active before
+            # the entry with its token floor.
             return not self.missing(raft) or (self._server.may_owe_floor and not raft.membership.learners)
         # The log may activate a version that this machine has yet to learn of.
         return raft.applied_index >= self._earlier_index

@@ -13,8 +13,8 @@ MAX_MADE_UP_TICKS = 2
 """
 How many ticks a server makes up for when one was late.
 
-With none, each tick on a busy host would be late by some ms, and all of them would delay a new leader. With many, a
-server whose process hardly runs would end its campaigns before the answers can arrive.
+With none, each tick on a busy host would be some ms late, and these delays would add up and slow an election. With
+many, a server whose process hardly runs would end its campaigns before the answers can arrive.
 """
 
 
@@ -88,5 +88,5 @@ class NodeSettings:
         )
 
     def for_taking(self) -> NodeSettings:
-        """Return these settings. Earlier releases had a class of its own for those of snapshots."""
+        """Return these settings. Earlier releases had a separate class for the settings of snapshots."""
         return self

@@ -16,10 +16,10 @@ from txraft.seams import Recovered
 
 def without_stored_wish(recovered: Recovered) -> Recovered:
     """
-    Return what is on a disk, without a cluster that was only wished for.
+    Return what is on a disk, without a cluster that was configured but never began.
 
-    Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If that is
-    all, the server is empty. The next entry 1 replaces the one on disk.
+    Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If the disk
+    has nothing else, the server counts as empty. The next entry 1 replaces the one on disk.
     """
     stored, runs = recovered.identity.cluster_id, recovered.runs
     if recovered.snapshot is not None or (

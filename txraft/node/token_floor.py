@@ -1,10 +1,11 @@
 """
-The first entry of a restored or recovered cluster: it raises tokens and ids above those of the lost history.
+The *token floor* is the first entry of a restored or recovered cluster. It raises tokens and ids above those that the
+lost history may have used.
 
-`txraft.typed.versions.token_floor` has what the entry does. Nothing may draw a token before it. So until the entry is
-in the log, the leader appends no commands, and stops the clock, since a timer may pass a lock on or put a job. It also
-gives no other server a vote. So only the server that `raftctl` has prepared can lead, and no other one has to know
-these rules.
+`txraft.typed.versions.token_floor` has what the entry does. No token may be drawn before it. So until the entry is in
+the log, the leader appends no commands. It also stops the clock, since a timer may pass a lock on or add a job. And it
+votes for no other server. So only the server that `raftctl` has prepared can lead, and no other one has to know these
+rules.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from txraft.node.local_server import LocalServer
 
 
 class TokenFloor:
-    """One server's part in these rules. See `LocalServer.may_owe_floor`."""
+    """Appends the token floor, and holds the cluster back until then. See `LocalServer.may_owe_floor`."""
 
     _log = Logger()
 

@@ -65,9 +65,10 @@ if TYPE_CHECKING:
 
 MIN_CONNECT_S = 0.75
 """
-How long an attempt to connect to another server lasts at least.
+The shortest timeout for an attempt to connect to another server.
 
-If the first packet of a connection is lost, TCP repeats it after 1, 3 and 7 s. A new attempt comes sooner.
+If the first packet of a connection is lost, TCP repeats it after 1, 3 and 7 s. It is quicker to give up before that,
+and try again.
 """
 
 
@@ -190,7 +191,9 @@ def _rpc_key(config: Config) -> str:
 
 
 def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]]:
-    """Return the address of each port that is on, after the setting that names the address."""
+    """
+    Return (setting, address) for each port that is on. The setting is the key that names the address, with its line.
+    """
     keyed = [
         (_rpc_key(config), config.rpc_bind_ip, config.rpc_port),
         ("http_bind_ip", config.http_bind_ip, config.http_server_port),
@@ -205,7 +208,9 @@ def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]
 
 
 def _hosts_of(service: Any) -> Iterator[str]:
-    """Yield the addresses on which a plugin's service and its children will listen, as far as they show them."""
+    """
+    Yield the addresses on which a plugin's service and its children will listen, as far as these can be found out.
+    """
     if hasattr(service, "listens_on"):
         yield service.listens_on[0]
     elif isinstance(service, TCPServer):
@@ -239,7 +244,7 @@ def make_operations(
 def front_end_maker(
     config: Config, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
 ) -> Callable[[str], FrontEnd]:
-    """Return a function that makes the part for the state machine's ports. It gets the place of their key."""
+    """Return a function that makes the part for the state machine's ports. It gets the config line of their key."""
     takes_passwords = config.accept_no_client_certificate and node.logins is not None
     if tls is not None and takes_passwords:
         node.logins.on_open = tls.close_anonymous
@@ -247,7 +252,7 @@ def front_end_maker(
     def secure(factory: IProtocolFactory) -> IProtocolFactory:
         if tls is None:
             return factory
-        # A port without logins would let everybody in.
+        # Accept clients without a certificate only on a port with logins. Any other port would let everybody in.
         if takes_passwords and isinstance(factory, ConnectionFactory) and factory.has_users:
             return tls.client_listener(factory, needs_login=lambda: node.sessions.users.stranger is None)
         return tls.client_listener(factory)
@@ -278,7 +283,7 @@ def make_front_end(
     """
     Return the service for the state machine's clients, the key in raft.conf that has its port, and where it listens.
 
-    The service is None if there is none. So is the address, if the service doesn't say.
+    The service is None if there is none. The address is None if the service doesn't report one.
 
     :raises ConfigError: another port of this server is the same.
     """
@@ -435,7 +440,7 @@ def make_tls(config: Config, reactor: Any) -> Tls | None:
 
 def read_tls_dir(config: Config) -> Credentials:
     """
-    Return what this server shows and accepts, from the files in `tls_dir`.
+    Return this server's certificate and key, and the authorities that it trusts, from the files in `tls_dir`.
 
     :raises ConfigError: a file there can't be used, or a package is missing.
     """
@@ -456,7 +461,7 @@ def read_tls_dir(config: Config) -> Credentials:
 
 def make_transport(config: Config, rpc_port: ReservedPort, reactor: Any, tls: Tls | None) -> PeerTransport:
     """Return the transport to the other servers, not started yet."""
-    # A server that is further away couldn't take part in elections.
+    # Wait for one election timeout. A server that needs longer to connect couldn't take part in elections.
     election_s = config.max_election_timeout / 1000
     endpoint = client_endpoint(reactor, config.rpc_port, max(MIN_CONNECT_S, election_s))
     return PeerTransport(
@@ -497,7 +502,7 @@ def make_node(
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=forker if hasattr(os, "fork") else None,
     )
-    # Only for `why`: the cluster is healthy, and a rolling upgrade waits for that verdict.
+    # Report this only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
     node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
     node.checks.append(functools.partial(timer_reasons, node))
     restored_name = cluster_id_of(config.cluster_name, [config.server_id])
@@ -516,7 +521,7 @@ def node_settings(config: Config) -> NodeSettings:
     try:
         settings.for_core()
     except ValueError:
-        # Two ticks, because times are rounded to ticks.
+        # They must be two ticks apart, because times are rounded to ticks.
         step = math.ceil(2000 * settings.tick_s)
         raise ConfigError(
             f"min_election_timeout={config.min_election_timeout} must be at least {step} ms more than "

@@ -1,9 +1,9 @@
 """
 How a program reaches its embedded server: the ordinary client and the ordinary client port, joined in memory.
 
-So logins, limits, quarantine, standby and sessions exist once, in the port and the node. Arguments and results are
-copied, because they travel as bytes. If this server can't serve, the client goes to another one over TCP, and repeats
-its calls there in the same session.
+So logins, limits, quarantine, standby and sessions are implemented only once, in the port and the node. Arguments and
+results are copied, because they travel as bytes. If this server can't serve, the client goes to another one over TCP,
+and repeats its calls there in the same session.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class OwnPort:
 
 class _Pipe:
     """
-    One connection in memory. It is the transport of the port's side.
+    One connection in memory. For the port's protocol, this object is the transport.
 
     Requests reach the port at once. Replies reach the client when the server's code has returned, so that the
     program's code never runs while the server applies entries.
@@ -112,7 +112,7 @@ class _Pipe:
             try:
                 self._port.dataReceived(data)
             except Exception:
-                # As a reactor does. The program's call must not raise the server's error.
+                # Log and close, as a reactor would. The program's call must not raise the server's error.
                 _log.failure("closing the connection of this program after an unexpected error")
                 self.abortConnection()
 

@@ -1,7 +1,7 @@
 """
 A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
 
-A server that fails doesn't end the program. It leaves the program's event loop, signal handlers and garbage
+A failure of the server doesn't end the program. The server leaves the program's event loop, signal handlers and garbage
 collector alone. It logs to Python's `logging`, unless the program has set up Twisted's.
 """
 
@@ -49,7 +49,7 @@ Path = str | os.PathLike[str]
 Served = type[Machine] | IStateMachinePlugin
 
 POLL_S = 0.1
-"""How often a worker looks whether the worker that runs the server has ended."""
+"""How often a worker checks whether the worker that runs the server has ended."""
 LOCKING_S = 3.0
 """How long a worker that has bound the ports may take to lock the data directory."""
 FAILOVER_S = 5.0
@@ -76,7 +76,7 @@ class RaftService(Service):
     :param path: the configuration file. Without one, leave it out: `RaftService(Bank, data_dir="bank-data")`.
     :param machine: the class of the state machine, or a plugin. It replaces the key `state_machine`.
     :param reactor: None for the installed one.
-    :param user: as which `call` and `watch` log in, with this `password`. Empty: the cluster has no users.
+    :param user: the user that `call` and `watch` log in as, with `password`. Empty: the cluster has no users.
     :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
     :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
     """
@@ -239,7 +239,8 @@ class RaftService(Service):
 
     def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
         server, self._server, self._own_port = self._server, None, None
-        # Set before calls fail: their callbacks may start this server again, and must wait until it has stopped.
+        # Set `_stopped` before calls fail. Their callbacks may start this server again, and must wait until it has
+        # stopped.
         if server is not None:
             self._stopped = Deferred().addCallback(lambda _: processes.disown(server))
         stopped = self._stopped
@@ -356,8 +357,8 @@ class AsyncServer:
     """
     What `serve` returns. It runs inside of `async with`, on that event loop. Other threads may call it, too.
 
-    The workers of gunicorn or uvicorn share one server of a typed machine. The first one runs it. The others send it
-    their calls, and one of them runs it when the first has ended.
+    The workers of gunicorn or uvicorn share one server of a typed machine. The first worker runs the server, and the
+    others send their calls to it. When that worker ends, another one takes over.
 
     To wait for a Deferred of `node`, use `await deferred.asFuture(loop)`.
     """
@@ -409,7 +410,7 @@ class AsyncServer:
             await asyncio.sleep(POLL_S)
 
     async def _take_over(self, plan: Plan) -> FatalError | None:
-        """Run the server when no other worker does. Return why that has failed, or None."""
+        """Start the server once no other worker runs it. Return the error if the start fails, else None."""
         try:
             while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan, _waiting()):
                 await asyncio.sleep(POLL_S)
@@ -426,7 +427,8 @@ class AsyncServer:
         if self._standby is not None:
             self._standby.cancel()
         try:
-            # Afterwards, the cluster may have no server left to take it.
+            # Let the helpers give back what they hold before the server stops. Afterwards, the cluster may have no
+            # server left for that.
             client = self._service._client
             for give_back in [*client._pool.background().before_stop] if client is not None else ():
                 await give_back()
@@ -525,9 +527,9 @@ async def _outcome_of(begin: Callable[[], Deferred[R]]) -> R:
 
 async def _wait_until_done(future: asyncio.Future[Any]) -> None:
     """
-    Wait for a future, even if this task is cancelled meanwhile. The cancellation counts afterwards.
+    Wait for a future, even if this task is cancelled meanwhile. The cancellation is raised afterwards.
 
-    The loop may end right after the task, and would leave behind what isn't done, such as a locked data directory.
+    The loop may end right after the task. An unfinished stop could then leave the data directory locked.
     """
     cancellation = None
     while not future.done():

@@ -111,8 +111,8 @@ class ServerProcess(ServerService):
     """
     A server in a process of its own.
 
-    If the server can't start, or fails later, the process logs one line and ends with exit status 1. So it does if a
-    stop has waited too long for the state machine.
+    If the server can't start, or fails later, the process logs one line and ends with exit status 1. It also ends that
+    way if a stop has waited too long for the state machine.
 
     :param join_process: called with the `Application` of the process, before `twistd` begins to log.
     """
@@ -160,9 +160,9 @@ class ServerProcess(ServerService):
 
 class Part(MultiService):
     """
-    A part of the server. If one of its children can't start, the whole server doesn't, with `CannotStart`.
+    A part of the server. If one of its children can't start, the server's start fails with `CannotStart`.
 
-    :param where: the line of raft.conf that is to blame then, such as that of a port. For a default, its key.
+    :param where: the line of raft.conf that the error names, such as that of a port. For a default, its key.
     :ivar places: the same for further ports of this part, by their numbers.
     """
 
@@ -190,9 +190,9 @@ class FrontEnd(Part):
     """
     The service of the state machine. Its ports accept connections as soon as there is a leader.
 
-    So the first command of a script doesn't fail. Earlier connections wait in the operating system's queue. If no
-    leader is elected in time, clients are accepted all the same, and get an error. A server that belongs to no cluster
-    accepts them at once.
+    The delay keeps the first command of a script from failing. Earlier connections wait in the operating system's
+    queue. If no leader is elected in time, clients are accepted anyway, and get an error. A server that belongs to no
+    cluster accepts them at once.
 
     :param secure: wraps the factory of each port, so that its connections have TLS.
     :param check: gets the address of each port that was opened. Raises `TxraftError` if it must not be open.
@@ -235,7 +235,7 @@ class FrontEnd(Part):
 
     def _take_over(self, port: Any) -> None:
         """Give TLS and the limits to a port that a plugin has opened itself, as plugins of release 0.1 do."""
-        # Twisted's default is 50. Listening again changes only that.
+        # Raise the backlog from Twisted's default of 50. A second `listen` changes nothing else.
         if isinstance(port, tcp.Port):
             cast(Any, port).socket.listen(BACKLOG)
         # The port of a `Host` inside the plugin's own service has the limits already. TLS must see its factory.
@@ -247,7 +247,7 @@ class FrontEnd(Part):
         opened = self._listening() - before
         try:
             for address in [port.getHost() for port in opened]:
-                # A Unix socket has neither.
+                # A Unix socket has neither host nor port.
                 if hasattr(address, "host"):
                     self._check(address.host, address.port)
         except TxraftError:
@@ -282,7 +282,7 @@ class FrontEnd(Part):
 
 
 class DeathWatch(Service):
-    """Says why the process may die: at an entry of the log, or for lack of memory. It must start after the node."""
+    """Reports why the process may die: at an entry of the log, or for lack of memory. It must start after the node."""
 
     def __init__(self, node: RaftNode, data_dir: str) -> None:
         self._node = node
@@ -290,7 +290,7 @@ class DeathWatch(Service):
         node.checks.append(recent_memory_reasons)
 
     def startService(self) -> None:
-        """Watch the replay of the log, and log where the last one has ended."""
+        """Watch the replay of the log, and log the entry at which an earlier replay has died."""
         super().startService()
         raft = self._node.live_raft()
         if raft is not None and raft.applied_index < raft.log.last_index:
@@ -298,7 +298,7 @@ class DeathWatch(Service):
 
 
 class FileCheck(Periodic):
-    """Looks regularly whether somebody has deleted files of the running server, and has them written again."""
+    """Checks regularly whether files of the running server were deleted, and writes them again."""
 
     def __init__(self, reactor: Any, node: RaftNode) -> None:
         super().__init__(reactor, FILE_CHECK_S, node.snapshots.restore_files, now=True)

@@ -30,16 +30,16 @@ from txraft.server import logs
 log = Logger()
 
 YIELD_S = 0.5
-"""After so much CPU time with the GIL, a regular expression is made to let another thread run."""
+"""After this much CPU time with the GIL, a timer signal makes a regular expression let other threads run."""
 DUMP_S = 5.0
-"""After so much CPU time in C code that keeps the GIL even then, the stack goes to stderr."""
+"""After this much CPU time in C code that keeps the GIL despite that signal, the stack is printed to stderr."""
 
 
 class LogFile:
     """
     The file to which `twistd` logs.
 
-    It replaces Twisted's class of this name, which has two gaps. That class doesn't append, so logrotate's
+    It replaces Twisted's class of this name, which has two faults. That class doesn't append, so logrotate's
     `copytruncate` leaves a hole in the file. And if it can't open the new file, it has closed the old one already.
 
     :param owner: uid and gid of a new file; -1 for those of this process.
@@ -84,9 +84,9 @@ def open_log(twistd: Mapping[str, Any]) -> LogFile | None:
 @attrs.define(eq=False)
 class Reload:
     """
-    Takes over the changes in raft.conf and in the files that it names.
+    Applies changes in raft.conf and in the files that it names.
 
-    :param config: the configuration that is active.
+    :param config: the active configuration.
     :param read: reads the files again. Fires with the new `Config`, or fails with an `ExceptionGroup` of `ConfigError`.
     :param effects: what to do with the new `Config` for each key that needs no restart. May raise `ConfigError`.
     """
@@ -170,15 +170,15 @@ def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], 
 
 class StopSignals:
     """
-    Lets one thread notice SIGTERM and SIGINT, and keeps that thread running, whatever the main thread does.
+    Lets a watchdog thread notice SIGTERM and SIGINT, and keeps that thread running, whatever the main thread does.
 
     Python's handlers don't run while the main thread is in C code. But Python writes the number of each signal to its
-    wakeup descriptor at once. This class takes that descriptor, and passes the numbers on to the reactor's.
+    wakeup descriptor at once. This class replaces that descriptor, and passes the numbers on to the reactor's.
 
-    C code may also hold the GIL. So `wait` sets two timers that expire only if it isn't called again. They count CPU
-    time, which a suspended process doesn't use, and a forked child doesn't inherit them. The first has an empty
-    handler: regular expressions and large integers run handlers, and Python then lets other threads run. The second
-    makes `faulthandler` print the stack, which needs no GIL.
+    C code may also hold the GIL, which blocks the thread. So `wait` sets two timers, which expire only if `wait` isn't
+    called again. They count CPU time, so a suspended process doesn't trigger them, and a forked child doesn't inherit
+    them. The first timer has an empty handler: regular expressions and large integers stop to run handlers, and Python
+    then lets other threads run. The second makes `faulthandler` print the stack, which needs no GIL.
     """
 
     def __init__(self) -> None:
@@ -233,7 +233,7 @@ class StopSignals:
             poll = select.poll()
             poll.register(self._pair[0], select.POLLIN)
             numbers = self._pair[0].recv(4096) if poll.poll(seconds * 1000) else b""
-            # A debugger replaces the handler of Ctrl-C.
+            # Ignore a signal whose handler was replaced, as a debugger does for Ctrl-C.
             self._received |= {
                 n for n, handler in self._handlers.items() if n in numbers and signal.getsignal(n) is handler
             }

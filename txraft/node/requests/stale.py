@@ -108,7 +108,7 @@ class StaleReads:
 
     @property
     def is_tick_due(self) -> bool:
-        """Whether the server has work that waits for the end of this turn."""
+        """Whether a tick is overdue, so that the caller should return to the reactor."""
         return self._clock.seconds() - self._age.ticked_at_ms / 1000 > self._server.settings.tick_s
 
     @property
