@@ -5,8 +5,8 @@ A full collection visits every object, which takes longer than an election timeo
 that have survived a collection are frozen, and later collections visit only the new ones.
 
 A frozen object is still freed when its last reference goes. A frozen cycle is not. So when the memory has doubled, a
-forked child counts the garbage. Mostly the state has just grown, and nothing needs to be done. Otherwise the server
-takes the pause of a full collection: as a follower, and at another time than the other servers.
+forked child counts the garbage. Usually the state has just grown, and nothing needs to be done. Otherwise the server
+runs a full collection and accepts its pause. It does so as a follower, and not at the same time as the other servers.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from txraft.node.snapshots.forking import IForker, has_children
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.1
-"""How often to look, and how much processor time must have passed for the next collection of the new objects."""
+"""The interval of the checks. New objects are collected again after this much processor time."""
 
 FREEZE_S = 0.003
-"""The survivors of a collection are frozen if it took this long. So a state that stays the same freezes none."""
+"""The survivors of a collection are frozen if it took this long. So nothing is frozen while the state doesn't grow."""
 
 MEASURE_S = 1.0
 """How often to measure the memory."""
@@ -49,10 +49,12 @@ COUNTING_S = 120.0
 """How long the child may take. A collection can't show progress."""
 
 PERIOD_MS = 10_000
-"""Each member has such a period by turns, and begins a full collection only in the first fifth of its own."""
+"""
+The members take turns, each for this long. A member begins a full collection only in the first fifth of its period.
+"""
 
 PATIENCE_S = 300.0
-"""How long a full collection waits for another leader, or for a voter that is down."""
+"""The longest that a full collection waits for another server to lead, or for a voter that is down."""
 
 
 class Usage(NamedTuple):
@@ -89,7 +91,7 @@ class Collector(Periodic):
         self.is_short_of_memory: Callable[[], object] = recent_memory_reasons
         self._clock, self._node, self._forker = clock, node, forker
         self._clean = Usage(0, 0)
-        """The usage when there was last known to be little garbage."""
+        """The usage at the last time when there was known to be little garbage."""
         self._counting: Deferred[Any] | None = None
         self._collected_at_cpu_s = 0.0
         # In seconds of the clock.
@@ -111,7 +113,7 @@ class Collector(Periodic):
             self._counting.cancel()
 
     def _look(self) -> None:
-        # Python's own schedule counts objects that are made, less those that are freed. Commands that replace records
+        # Don't rely on Python's schedule, which counts new objects minus freed ones. Commands that replace records
         # would pile up millions of new objects for one collection.
         if (began := self.cpu_s()) >= self._collected_at_cpu_s + LOOK_S:
             gc.collect()
@@ -133,7 +135,8 @@ class Collector(Periodic):
         if 0 < usage.blocks < FEW_BLOCKS:
             self._collect_all()
         elif is_short or self._forker is None or not usage.blocks:
-            # A child would copy the memory that it visits. Only Python's own allocator counts blocks.
+            # Skip the counting. A child would copy the memory that it visits, and without Python's own allocator there
+            # are no blocks to count.
             self._due_since = self._clock.seconds()
         elif not has_children():
             self._counting = self._forker.run(self._count_garbage)
@@ -175,7 +178,8 @@ class Collector(Periodic):
         elif within_ms >= PERIOD_MS / 10:
             if is_urgent:
                 self._collect_all()
-        # After a whole round, the successor has had its pause, and can stay.
+        # Transfer the leadership only after each member has had its period. The successor has then done its own
+        # collection, and can stay the leader.
         elif is_urgent or (1000 * waited_s >= len(members) * PERIOD_MS and not silent_voters(raft)):
             # After a failure, the next period tries again.
             self._node.succession.step_aside("it has to pause for a garbage collection")

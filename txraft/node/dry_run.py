@@ -31,8 +31,8 @@ class ChangePlan:
 
     :ivar before: the voters, the learners and the quorum now.
     :ivar after: the same after the change. Equal to `before` if nothing would change, or if it is refused.
-    :ivar unproven: addresses by server id, of servers that aren't members yet or would get a new address. Nobody has
-        reached these servers there yet.
+    :ivar unproven: addresses by server id, of servers that aren't members yet or would get a new address. It is unknown
+        whether these addresses are reachable.
     :ivar refusal: why the change would be refused now; empty if it wouldn't.
     :ivar already_so: a sentence for each part of the change that would change nothing.
     """

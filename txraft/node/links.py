@@ -14,7 +14,7 @@ from txraft.seams import ITransport
 
 CLAIM_TIMEOUTS = 3
 """
-A follower claims the members in its log after this many election timeouts without a leader.
+Any server claims the members in its log after this many election timeouts without a leader.
 
 To *claim* a peer is to tell it that it is a member of this cluster. See `Belonging.claimed`.
 """

@@ -1,4 +1,4 @@
-"""For `--check-config`: whether the code that is here can carry on the data that is here. The server may be running."""
+"""For `--check-config`: whether the installed code can run with the stored data. The server may be running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tells the verdict that a server refuses new connections. `Host` does so for the limit of each port for clients."""
+"""Reports in the server's health that it refuses new connections. `Host` does so for the limits of client ports."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from txraft.util.refusals import Refusals
 
 class FullPorts:
     """
-    The limit of open files, and the limits of the ports for operators.
+    Watches the limit of open files, and the limits of the ports for operators.
 
-    The server stays ready. It serves the clients that it has, and a load balancer would only fill the next server.
+    The server stays ready at these limits. It still serves the clients that it has. If it didn't count as ready, a load
+    balancer would only fill the next server.
 
     :param services: those of the server, each with its key in raft.conf.
     """
@@ -25,7 +26,8 @@ class FullPorts:
 
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`."""
-        # The ports aren't asked: if a program that embeds the server has used all descriptors, they see no connection.
+        # Don't ask the ports. If a program that embeds the server has used all descriptors, they never see a
+        # connection.
         if is_full := not would_accept(Peers.CLIENTS):
             self._no_descriptor.note()
         if self._no_descriptor.go_on(is_full):

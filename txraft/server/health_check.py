@@ -1,8 +1,8 @@
 """
 The health check of the container image: it asks `/readyz` on the port in TXRAFT_METRICS_PORT.
 
-It asks the system on which address the port listens. It can't learn that from the configuration, because it doesn't
-know the server's command line.
+It finds the port's address in the system's list of sockets. It can't read the address from the configuration, because
+it doesn't know the server's command line.
 """
 
 from __future__ import annotations

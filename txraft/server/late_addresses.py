@@ -1,5 +1,5 @@
 """
-A start waits for addresses that come late.
+Lets a start wait for network addresses that aren't available yet.
 
 At boot, a server may start before its VPN is up, before DHCP has answered, or before its name is in DNS. After a power
 cut, this happens to all servers at once. If they gave up, the cluster would stay down until an operator came.
@@ -22,7 +22,7 @@ from txraft.net.addresses import is_wildcard
 R = TypeVar("R")
 
 WAIT_S = 120.0
-"""How long a start waits. Kubernetes may remember for 30 s that a name is unknown."""
+"""How long a start waits. Kubernetes may cache for 30 s that a name is unknown."""
 RETRY_S = 0.5
 
 
@@ -58,7 +58,7 @@ def _is_missing(host: str) -> bool:
 @attrs.define
 class Waiting:
     """
-    Repeats the steps of one start while they raise `LateAddress`. After `limit_s` in all, it lets the error pass.
+    Repeats the steps of one start while they raise `LateAddress`. After `limit_s` in all, it raises the error.
 
     :param tell: gets a sentence for the operator, once for each new reason.
     :param limit_s: 0 never waits, and `math.inf` never gives up.

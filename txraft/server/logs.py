@@ -1,4 +1,4 @@
-"""How a server in `twistd` writes its log: as text or as JSON lines, and without Twisted's talk about its own parts."""
+"""How a server in `twistd` writes its log: as text or as JSON lines, and without Twisted's routine messages."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NOISE = re.compile(
     r".* starting on \S+|\((TCP|TLS|UNIX) Port .* Closed\)|(Starting|Stopping) factory .*|twistd .* starting up\."
     r"|reactor class: .*|Main loop terminated\."
 )
-"""What Twisted says about itself. The server's first line has the ports."""
+"""Twisted's routine messages. Those about ports aren't needed, since the server logs its ports at the start."""
 
 _FIELDS = ("verdict", "problems")
 """Keys of an event that become fields of its JSON line."""

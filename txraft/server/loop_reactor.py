@@ -29,10 +29,11 @@ class LoopReactor(AsyncioSelectorReactor):
     """
     A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
 
-    It isn't installed. So each server can have its own, on any loop, and beside any other reactor.
+    It isn't installed as the global reactor. So each server can have its own, on any loop, and beside any other
+    reactor.
 
-    Each timer is one of asyncio's. Twisted's class would sort it into a heap of its own first, and a single write has
-    several timers.
+    Each timer maps directly to one of asyncio's. That saves time: Twisted's class would first sort it into its own
+    heap, and a single write has several timers.
     """
 
     _registerAsIOThread = False
@@ -65,7 +66,9 @@ class LoopReactor(AsyncioSelectorReactor):
                     each.function()
 
     def call_next(self, function: Callable[[], None]) -> _Next | asyncio.Handle:
-        """Call a function when the running event is handled, which saves a turn. Outside of one, in the next turn."""
+        """
+        Call a function right after the current event, which saves a turn. Outside an event, call it in the next turn.
+        """
         if self._next is None:
             return self.loop.call_soon(function)
         self._next.append(call := _Next(function))
@@ -124,8 +127,8 @@ class LoopReactor(AsyncioSelectorReactor):
         for call in self.getDelayedCalls():
             call.cancel()
         self.disconnectAll()
-        # A thread may still look up a host name, and the loop must not wait for it. The program may use all threads of
-        # the loop's own executor.
+        # Stop the pool from another thread: a host name lookup may still run, and must not block the loop. The loop's
+        # own executor won't do, since the program may use all its threads.
         executor = ThreadPoolExecutor(1)
         stopping = asyncio.get_running_loop().run_in_executor(executor, self.getThreadPool().stop)
         executor.shutdown(wait=False)

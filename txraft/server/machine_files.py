@@ -25,10 +25,13 @@ if TYPE_CHECKING:
     from txraft.typed.model.stores import Files, Store
 
 LOOK_S = 0.25
-"""How often to look whether the rows have been replaced, as by a start, a snapshot or a migration."""
+"""How often to check whether the rows have been replaced, as by a start, a snapshot or a migration."""
 AGAIN_S = 60.0
 AGAIN_FACTOR = 50
-"""A check that has failed or has found something is repeated after `AGAIN_S`, or after so many times its duration."""
+"""
+A check that has failed or has found stale indexes is repeated after this many times its duration, but at least after
+`AGAIN_S`.
+"""
 INLINE_S = 0.05
 """A server that can't fork checks as much as it can in this time."""
 
@@ -40,7 +43,7 @@ def files_of(machine: object) -> Files | None:
 
 
 class MachineFiles(MultiService):
-    """The parent of the node, since the files must last until the snapshot at its stop is written."""
+    """Manages the files of a `Database`. It is the node's parent, since the snapshot at the node's stop needs them."""
 
     def __init__(self, files: Files, directory: str, node: RaftNode, reactor: Any) -> None:
         super().__init__()
@@ -50,7 +53,8 @@ class MachineFiles(MultiService):
         files.on_trouble = self._on_trouble
 
     def _on_trouble(self, error: DatabaseFailed) -> None:
-        # A command stops the server at once. A query may be the first to notice, and its exception stops nothing.
+        # A command that meets the error stops the server at once. But a query may meet it first, and a query's
+        # exception doesn't stop the server.
         if os.getpid() == self._pid:
             self._reactor.callLater(0, self._node.fail_with, error)
 

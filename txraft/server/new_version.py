@@ -1,8 +1,8 @@
 """
-What a start says about a version that isn't active yet.
+Checks a class whose version isn't active yet, when the server starts.
 
-A replay can't judge that, since it passes through versions that the cluster has left long ago. So this looks at the end
-of the log first.
+A replay can't tell whether a version is new, since it passes through versions that the cluster has left long ago. So
+this module first reads which versions are active at the end of the log.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
     def is_ahead(of: dict[str, Schema]) -> bool:
         return any(each.version > (of[path].version if path in of else 1) for path, each in own.items())
 
-    # Mostly, the snapshot has the class's versions already. That spares a start a second reading of the log.
+    # Try the snapshot alone first. It usually has the class's versions already, and then the log need not be read
+    # twice.
     for with_log in (False, True):
         if not is_ahead(active):
             return {}

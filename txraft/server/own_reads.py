@@ -1,4 +1,4 @@
-"""Answers the stale queries of a program from the server inside of it, without a connection."""
+"""Answers a program's stale queries directly from its embedded server, without a connection."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from txraft.node import RaftNode
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
-"""One of so many answers waits for the next turn. A write needs several turns, and callbacks that ask again nest."""
+"""
+After this many answers, the caller waits for the next turn. Otherwise, writes would get no turns, and callbacks that
+ask again would nest too deeply.
+"""
 
 
 class OwnReads:
     """
-    The shortcut to one run of a server. Use it on the reactor's thread.
+    A shortcut for stale queries, valid until the server stops. Use it on the reactor's thread.
 
-    It only gives answers. In all other cases, the program's client makes the call: it reports a missing right, tries
-    the other servers, and repeats the call for an older class. That client may be connected to another server, so the
-    shortcut logs in by itself.
+    It handles only queries that succeed at once. All others go through the program's client, which reports a missing
+    right, tries the other servers, and repeats the call for an older class. That client may be connected to another
+    server, so the shortcut logs in by itself.
 
     :param login: the program's user and password.
     """
@@ -39,18 +42,22 @@ class OwnReads:
         return self._answers % MAX_IN_A_ROW == 0 or self._node.stale_reads.is_tick_due
 
     def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
-        """Return the outcome of a stale query, or None if this server doesn't simply answer it now."""
+        """Return the outcome of a stale query, or None if the query has to go through the client."""
         if not self._may_read(self._node.logins) or self._has_had_its_slice():
             return None
         outcome = self._node.stale_reads.answer(request, max_age_ms)
-        # A slow query is `Unfinished`, and so takes the other way.
+        # A slow query returns `Unfinished`, and so goes through the client.
         if type(outcome) is bytes and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
             self._answers += 1
             return outcome
         return None
 
     def _has_had_its_slice(self) -> bool:
-        """A hundred tasks may each ask once in the same turn. The port answers the rest between the server's work."""
+        """
+        Return whether these queries have delayed the server's tick for a whole slice of time.
+
+        A hundred tasks may each ask once in the same turn. The port answers the rest, between the server's other work.
+        """
         if not self._node.stale_reads.is_tick_due:
             self._yield_at = inf
             return False

@@ -16,7 +16,7 @@ _ADVICE = (
 
 class PlainPorts:
     """
-    Refuses such ports on a new server, unless the operator has accepted them.
+    Refuses unencrypted ports that other hosts can reach, if the server is new and the operator hasn't accepted them.
 
     A server with data only warns, because release 0.1 had no encryption, and an upgrade must not stop a cluster.
     """

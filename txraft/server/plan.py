@@ -28,7 +28,7 @@ class Plan:
     plugin: IStateMachinePlugin
 
     def warnings(self) -> list[str]:
-        """Return sentences about likely mistakes in both."""
+        """Return sentences about likely mistakes in the configuration and in the state machine."""
         return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, Plugin) else ())]
 
 
@@ -62,6 +62,8 @@ def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMac
 
 def _require_ipv4_as_before(config: Config) -> None:
     """
+    Wait for the interface's IPv4 address, if the server's id had one before.
+
     An interface such as eth0 often gets its IPv6 address first. Until DHCP answers, the server would have another id.
 
     :raises LateAddress: the data is of a server with an IPv4 address, and the interface has only an IPv6 address.

@@ -1,8 +1,8 @@
 """
 An embedded server among the other processes of its program: forked children, and the other workers of a web server.
 
-One process owns the ports and the data directory. Its children must not keep them after it has died. Another worker
-may wait for them.
+One process owns the ports and the data directory. Its children must not keep them open after it has died, since another
+worker may be waiting to take them over.
 """
 
 from __future__ import annotations
@@ -25,24 +25,28 @@ _owned: dict[object, tuple[frozenset[int], os.stat_result]] = {}
 
 
 def own(server: object, config: Config, ports: Iterable[int]) -> None:
-    """Keep the ports and the lock of a server that has started from the children that this process forks."""
+    """Register a started server's ports and lock file, so that children of this process release them after a fork."""
     _owned[server] = frozenset(ports), os.stat(_lock_file(config))
 
 
 def disown(server: object) -> None:
-    """The server has closed its ports and files."""
+    """Note that the server has closed its ports and files."""
     _owned.pop(server, None)
 
 
 def _release_in_child() -> None:
-    """Replace these sockets and files by /dev/null. Their numbers stay in use, since objects still have them."""
+    """
+    In a new child, replace the registered sockets and files by /dev/null.
+
+    They aren't closed, since Python objects still hold their descriptors, and the numbers must not be reused.
+    """
     if not _owned:
         return
     ports = {port for each, _ in _owned.values() for port in each}
     locks = [lock for _, lock in _owned.values()]
     _owned.clear()
     null, timeout = os.open(os.devnull, os.O_RDWR), socket.getdefaulttimeout()
-    # Otherwise, to look at a socket would make it non-blocking, also for the parent.
+    # With a default timeout, wrapping a socket would make it non-blocking, also for the parent.
     socket.setdefaulttimeout(None)
     for descriptor in map(int, os.listdir("/dev/fd")):
         with contextlib.suppress(OSError):
@@ -91,7 +95,7 @@ def other_owner(config: Config) -> int | None:
 
 
 def is_rpc_port_free(config: Config) -> bool:
-    """Return whether nothing listens on `rpc_port`. To ask doesn't keep another worker from taking it."""
+    """Return whether nothing listens on `rpc_port`. The test doesn't keep another worker from taking the port."""
     try:
         family, kind, *_, address = socket.getaddrinfo(config.rpc_bind_ip, config.rpc_port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind) as probe:

@@ -27,10 +27,10 @@ log = Logger()
 
 class Renewal(Periodic):
     """
-    Looks at the files regularly. While new files can't be used, the old ones stay active.
+    Checks the files regularly. While new files can't be used, the old ones stay active.
 
-    :param effects: for each key, what makes its value active. See `txraft.server.signals.Reload`.
-    :ivar effects: the same for `Reload`. If that changes a path, this service follows it.
+    :param effects: for each key, the function that activates its value. See `txraft.server.signals.Reload`.
+    :ivar effects: these functions, wrapped for `Reload`. If a reload changes a path, this service watches the new path.
     """
 
     def __init__(self, reactor: Any, config: Config, effects: Mapping[str, Effect]) -> None:
@@ -64,7 +64,7 @@ class Renewal(Periodic):
                 log.info("{key}: using the new files at {path}", key=key, path=getattr(config, key))
 
     def _note_failure(self, key: str, sentence: str) -> None:
-        # The first failure is no news: a certificate may have been copied, and its key not yet.
+        # Don't report the first failure: a certificate may have been copied, and its key not yet.
         if key in self._failed and self._problems.get(key) != sentence:
             self._problems[key] = sentence
             log.error("{sentence}", sentence=sentence)
@@ -72,7 +72,7 @@ class Renewal(Periodic):
 
 
 def _stamp(key: str, config: Config) -> list[object] | None:
-    """Return None if this process may not look at the files, as after `twistd --uid`."""
+    """Return a value that changes with a key's files; None if they can't be read, as after `twistd --uid`."""
     path = getattr(config, key)
     with suppress(OSError):
         return stamp([*own_files(path, "server"), os.path.join(path, refused.FILE)] if key == "tls_dir" else [path])

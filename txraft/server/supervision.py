@@ -28,8 +28,8 @@ def remove_stale_pid_file(path: str) -> None:
     """
     Remove the pid file of a server that was killed, if its number is unused, our own, or another program's.
 
-    In a container, each start has the same numbers, and `twistd` would take itself for the old server. The lock of the
-    data directory still keeps a second server out. `twistd` would remove a file with an unused number, too, but it logs
+    In a container, each start has the same pids, and `twistd` would mistake itself for the old server. The lock of the
+    data directory still keeps a second server out. `twistd` would remove a file with an unused pid, too, but it logs
     that as critical.
     """
     # twistd itself handles a file that is missing or damaged.

@@ -62,7 +62,8 @@ class Options(usage.Options):
         super().__init__()
         self.overrides: list[str] = []
         self.plan: Plan | None = None
-        # systemd has a limit of its own. It starts the server again after that, but not after exit status 1.
+        # Under systemd, wait for ever. It has its own timeout, after which it restarts the server. After exit status 1,
+        # it wouldn't.
         limit_s = math.inf if os.environ.get("NOTIFY_SOCKET") else late_addresses.WAIT_S
         self.waiting = late_addresses.Waiting(_tell, limit_s)
 
@@ -194,7 +195,7 @@ def join_process(
     application: Componentized,
 ) -> None:
     """
-    Open the log file for `twistd`, handle the signals of operators, and make room for many connections.
+    Open the log file for `twistd`, handle the signals of operators, and raise the limit of open files.
 
     :param twistd: the options of `twistd`, or None if another program runs this server.
     :raises SystemExit: the log file can't be opened.

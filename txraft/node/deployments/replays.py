@@ -1,8 +1,9 @@
 """
 Confirms this server's state with the code that it has kept. `txraft.node.deployments.kept_code` has the child's job.
 
-The child begins at the newest snapshot, and applies the entries of one code. Its snapshot is confirmed like any other,
-so the server then restores it. If the log has entries of several codes, there is one child after the other.
+A child process begins at the newest snapshot, and applies the entries for which one code was active. It writes a
+snapshot, which counts as confirmed, and the server restores that. If the log has entries of several codes, one child
+runs after the other.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _log = Logger()
 
 class Replays:
     """
-    One server's children, and the copies that they need.
+    Runs one server's child processes for replays, and manages the copies of the source that they need.
 
     :ivar kept: the copies; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
@@ -53,7 +54,7 @@ class Replays:
 
     @property
     def progress(self) -> Replay:
-        """See `Replay`. A child's snapshot counts as running until it is the state."""
+        """See `Replay`. A replay counts as running until its snapshot has become the state."""
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
@@ -73,7 +74,11 @@ class Replays:
         return code.libraries is not UNSET and any(own.get(name, each) != each for name, each in code.libraries.items())
 
     def tick(self, raft: Raft, is_current: bool) -> None:
-        """:param is_current: whether the state tells the present. During a replay, it names an earlier code."""
+        """
+        Test the copy of the active code, and delete unneeded copies. Call this after each tick.
+
+        :param is_current: whether this server has caught up. During a replay, the state names an earlier active code.
+        """
         state, active = self._state, self._state.sessions.comparisons.code
         if active is None or not is_current:
             return
@@ -108,7 +113,9 @@ class Replays:
         self._probe.addBoth(ended)
 
     def _prune(self, raft: Raft, kept: IKeptCode, active: Activate) -> None:
-        """Keep the codes that came after the snapshot before the newest, to which a damaged one falls back."""
+        """
+        Delete the copies that no replay from the two newest snapshots needs. The older one is the fallback for damage.
+        """
         first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
         if first_index <= self._state.origin or self._pruned == (first_index, active):
             return
@@ -150,7 +157,9 @@ class Replays:
         self._child.addBoth(self._ended, code, ignores_libraries)
 
     def _first_change(self, raft: Raft, first_index: int) -> int:
-        """Return the first entry that may have changed the state. A code without any needs no copy."""
+        """
+        Return the first entry that may have changed the state. A code that has applied no such entry needs no copy.
+        """
         state = self._state
         if self._codes_from(first_index)[0].fingerprint == state.fingerprint:
             # This code's timers have left no mark.

@@ -39,10 +39,10 @@ class Found(NamedTuple):
     What a server that doesn't serve knows beyond its `Facts`.
 
     :ivar changes: see `changes`.
-    :ivar parts: in which its state has differed at the last check.
+    :ivar parts: the parts of its state that differed at the last check.
     :ivar differs: see `Standing`.
     :ivar is_proven: see `Deployments`.
-    :ivar why_no_copy: see `Replays`, like `why_no_replay` for its `problem`.
+    :ivar why_no_copy: see `Replays`. `why_no_replay` is `Replays.problem`.
     """
 
     changes: str
@@ -82,7 +82,7 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
 
 
 def changes(own: Code | None, active: Activate) -> str:
-    """Return the modules and libraries in which code differs from the active one, in parentheses; else empty."""
+    """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
     known = {*active.modules.values()}
     names = [name for name, digest in own.modules.items() if digest not in known] if own else []
     if own is not None and active.libraries is not UNSET:

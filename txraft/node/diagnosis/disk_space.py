@@ -1,4 +1,4 @@
-"""What a server does while its disk is full: it refuses commands, and goes on when there is room again."""
+"""What a server does while its disk is full: it refuses commands, and goes on when there is space again."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from txraft.core.raft import Raft
 from txraft.seams import ILogStore
 
 RETRY_S = 1.0
-"""How often a server with a full disk looks for room, in seconds."""
+"""How often a server with a full disk checks for free space, in seconds."""
 
 
 class DiskRoom:
     """
-    Whether this server's disk has room for the log to grow.
+    Tracks whether this server's disk has space for the log to grow.
 
-    The next file of the log is written ahead of time. If there is no room for it, the current file still has some. That
-    room is left for entries of the cluster itself, such as those of a new leader. So clients can still read.
+    The next file of the log is allocated ahead of time. If that fails, the current file still has some space. That
+    space is reserved for the cluster's own entries, such as those of a new leader. So clients can still read.
 
-    :ivar problem: why there is no room; empty if there is.
+    :ivar problem: why there is no space; empty if there is.
     """
 
     _log = Logger()
@@ -31,14 +31,15 @@ class DiskRoom:
         self._retry_at = 0.0
 
     def is_due(self, raft: Raft) -> bool:
-        """Whether to flush now, only to look for room and to try a refused write again."""
+        """Whether to flush now, only to check for free space and to retry a refused write."""
         return raft.is_disk_full and self._clock.seconds() >= self._retry_at
 
     def note(self, raft: Raft) -> None:
-        """Look for room now and then, and tell the core when there is some."""
+        """While the disk is full, check for free space now and then. Tell the core when there is some."""
         problem: str = self._store.full
         if raft.is_disk_full and not problem:
-            # Also if the core has heard of the refused write only after the writer had found room.
+            # The writer may have found space before the core heard of the refused write, so `self.problem` can't decide
+            # this.
             raft.disk_has_room()
         if not problem and not self.problem:
             return

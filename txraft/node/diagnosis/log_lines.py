@@ -33,7 +33,8 @@ class LogLines:
         role, leader = raft.role.name, (raft.term, raft.role.leader_id)
         if leader != self._leader:
             self._leader, self._roles = leader, set()
-        # A server that others refuse to elect campaigns several times a second.
+        # Log each role once for a term and leader. A server that others refuse to elect campaigns several times a
+        # second.
         if role not in self._roles:
             self._roles.add(role)
             leader_id = raft.leader_id or "none"

@@ -15,7 +15,7 @@ from txraft.node.diagnosis.reason import Reason
 WARNING_PERCENT = 80
 
 LOOK_S = 2
-"""The memory is looked at this often. That reads several files, and the monitor asks many times a second."""
+"""How often the memory is checked. A check reads several files, and the monitor asks many times a second."""
 
 _SIZE, _RESIDENT, _DATA = 0, 1, 5  # Columns of /proc/self/statm.
 
@@ -32,7 +32,7 @@ def peak_bytes() -> int:
 
 
 def recent_memory_reasons() -> list[Reason]:
-    """Return `check_memory` of the last `LOOK_S` seconds. See `RaftNode.checks`."""
+    """Return the result of `check_memory`, cached for up to `LOOK_S` seconds. See `RaftNode.checks`."""
     return _checked_in(time.monotonic() // LOOK_S)
 
 
@@ -43,7 +43,7 @@ def _checked_in(period: float) -> list[Reason]:
 
 def check_memory(root: Path = Path("/")) -> list[Reason]:
     """
-    Return a reason if this process is near one of its memory limits. Only Linux tells.
+    Return a reason if this process is near one of its memory limits. This works only on Linux.
 
     :param root: where `proc` and `sys` are.
     """
@@ -59,7 +59,7 @@ def check_memory(root: Path = Path("/")) -> list[Reason]:
 
 
 def _limits(root: Path) -> Iterator[tuple[int, int, str]]:
-    """Generate what is used, the limit and its name. A limit below 1 is none."""
+    """Yield (bytes used, limit, name) for each memory limit. A limit below 1 means that there is none."""
     usage = _usage(root)
     if not usage:
         return

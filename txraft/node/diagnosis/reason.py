@@ -1,4 +1,4 @@
-"""One thing that is wrong with a server. `why` finds reasons, and the cluster's verdict weighs them."""
+"""One thing that is wrong with a server. `why` finds such reasons, and the cluster's verdict is based on them."""
 
 from __future__ import annotations
 

@@ -2,9 +2,9 @@
 Finds the entry at which a server dies again and again.
 
 A process that is killed, or crashes in C code, can't log why. But after its restart it applies the same entries again.
-During that replay, a small file says which entries the state machine has at the moment. The next start reads it.
-After the replay the file is removed, so a running server pays nothing. A process that hangs can still log: see
-`txraft.server.hangs`.
+During that replay, a small file records which entries the state machine is applying. If the process dies again, the
+next start reads the file and names the entries. After the replay the file is removed, so it costs a running server
+nothing. A process that hangs can still log: see `txraft.server.hangs`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ SKIP_ADVICE = (
 """What to do about an entry that stops the server. docs/troubleshoot.md has the details."""
 
 LAST_ENTRIES = 1000
-"""So many entries at the end of the log are replayed one by one. An entry that has killed all servers is near there."""
+"""
+This many entries at the end of the log are replayed one by one. An entry that has killed all servers is among them.
+"""
 
 _MARK = Struct(">QQQ")  # first index, last index, how many starts will have ended there
 
@@ -74,18 +76,18 @@ class ReplayWatch:
         )
 
     def stop_index(self, first_index: int, stop_index: int) -> int:
-        """Return where a run must stop that would be `[first_index, stop_index)`. Some entries must be alone."""
+        """Return `stop_index`, or a lower index if an entry in `[first_index, stop_index)` must be applied alone."""
         for alone in (self._suspects, range(self.last_index - LAST_ENTRIES + 1, self.last_index + 1)):
             if alone and first_index < alone.stop:
                 stop_index = min(stop_index, max(alone.start, first_index + 1))
         return stop_index
 
     def begin(self, first_index: int, last_index: int) -> None:
-        """The state machine gets these entries now."""
+        """Record that the state machine gets these entries now."""
         self._write(first_index, last_index, self._deaths + 1 if first_index in self._suspects else 1)
 
     def end(self) -> None:
-        """The state machine has returned."""
+        """Record that the state machine has returned."""
         self._write(0, 0, 0)
 
     def _write(self, *mark: int) -> None:

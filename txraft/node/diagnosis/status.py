@@ -51,8 +51,8 @@ class MemberStatus:
         state their last number, and are "0.1" or "0.2".
     :ivar machine_version: the version of its state machine, written like `MachineStatus.version`; empty if the machine
         has none, or if this server hasn't met it.
-    :ivar fingerprint: that of the code with which it applies entries. Empty if it is down or runs an earlier release,
-        and for txraft's own machines. Until a migration has switched the class, that is the old class's code.
+    :ivar fingerprint: of the code with which the member applies entries. Empty if it is down or runs an earlier
+        release, and for txraft's own machines. Until a migration has switched the class, this is the old class's code.
     :ivar has_active_code: None if its fingerprint or the active one isn't known.
     :ivar code_differs: its changed code has computed another state than the active code. No client sees that state.
     """

@@ -1,7 +1,8 @@
 """
 What blocks a server: a `Reason` for each thing, for `raftctl why` and for the cluster's verdict.
 
-The reasons follow from this server's own state. No other server is asked. Other parts add theirs to `RaftNode.checks`.
+The reasons follow from this server's own state. No other server is asked. Other components add their reasons to
+`RaftNode.checks`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from txraft.node.snapshots.keeper import SnapshotsStatus
 from txraft.seams import ITransport, StorageStatus, Timing
 
 NOTABLE_S = 0.1
-"""A disk write or an answer that takes longer than this is worth a sentence. Busy servers always wait for some."""
+"""A disk write or an answer is reported if it takes longer than this. Shorter waits are normal on a busy server."""
 
 STALLED_S = 2.0
 """A server whose disk write takes this long counts as failed."""
@@ -191,7 +192,7 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
     if silent:
         parts.append(f"No answer from {', '.join(silent)}.")
     if leaders := reported_leaders(raft):
-        # It doesn't learn of its removal if its term is later than the leader's.
+        # A removed server doesn't learn of its removal if its term is later than the leader's.
         parts.append(
             f"If {leaders[0]} stays the leader, this server may have been removed: see `raftctl members` there."
         )
@@ -232,7 +233,7 @@ def _answers(raft: Raft) -> tuple[dict[str, bool], dict[str, Refusal]]:
     """
     Return the votes of the current election, or of the last one, and the reasons of those that were refused.
 
-    A voter that hasn't answered yet in this election may have refused its vote in the last one. Then that counts.
+    If a voter has yet to answer in this election, and refused its vote in the last one, that refusal is returned.
     """
     now, before = raft.role, raft.last_election
     if isinstance(before, Candidate) and vote_result(raft.membership, before.votes) is VoteResult.WON:
@@ -335,7 +336,7 @@ def count_down(membership: Membership, down: int) -> str:
 
 
 def silent_voters(raft: Raft) -> list[str]:
-    """Return the voters that the leader hasn't heard for an election timeout. It tells its followers."""
+    """Return the voters that the leader hasn't heard for an election timeout. Followers learn them from the leader."""
     silent = raft.role.silent_voters if isinstance(raft.role, Leader | Follower) else ()
     return [server_id for server_id in silent if raft.membership.is_voter(server_id)]
 

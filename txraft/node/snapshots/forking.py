@@ -3,8 +3,8 @@ Jobs in forked child processes. A child is a copy of this process at that moment
 
 A child has no reactor, threads, logging, signal handlers, or files and sockets of the parent, and exits with
 `os._exit`. A lock that another thread held during the fork stays locked in the child. So a job may use files and pure
-functions, but nothing that may wait for a lock. A child that does wait is killed after a timeout, because it reports
-nothing. A library's locks can be tested at the child's start: see `Forker`.
+functions, but nothing that may wait for a lock. A child that does wait sends no sign of life, and is killed after a
+timeout. A library's locks can be tested at the child's start: see `Forker.run`.
 """
 
 from __future__ import annotations
@@ -31,10 +31,14 @@ from txraft.errors import ChildFailed
 Job = Callable[[Callable[[], None]], bytes | None]
 
 LOCK_TESTS_S = (0.005, 0.005, 0.01, 0.01, 0.02, 1.0)
-"""How long a child may take to test its locks, in each attempt. The parent waits for all but the last."""
+"""How long a child may take to test its locks, in each attempt. The parent blocks during all attempts but the last."""
 
 _START_S = 1.0
-"""How much longer the parent waits if a busy host doesn't run the child. One that dies later can't be replaced."""
+"""
+Extra time that the parent waits for the test, in case a busy host is slow to run the child.
+
+A child that dies after that time can't be replaced.
+"""
 _ALIVE_S = 0.05
 _REAP_S = 0.01
 _REPORT_FD = 3
@@ -52,7 +56,7 @@ def has_children() -> bool:
 @dataclass(frozen=True)
 class Bounded:
     """
-    A job with a user's code, which shows no signs of life and may need any memory. The caller limits its time.
+    A job with a user's code, which doesn't call `alive` and may use too much memory. The caller limits its time.
 
     :ivar max_bytes: on Linux, it gets a `MemoryError` if it needs more than this beyond its parent's memory.
     """
@@ -110,8 +114,9 @@ class Forker:
         """
         See `IForker`.
 
-        :param take_locks: takes and releases the locks that the job needs, and that another thread may hold now. A
-            child in which that hangs is replaced before this returns, so the next one has the same state.
+        :param take_locks: takes and releases the locks that the job needs, and that another thread may hold now. If
+            that hangs in a child, the child is replaced before this method returns. So the new child sees the same
+            state.
         """
         try:
             for limit_s in LOCK_TESTS_S:
@@ -174,12 +179,12 @@ def _be_child(
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
-        # Signals for the server reach its child, too, and a clean stop needs the child's snapshot.
+        # Ignore signals for the server, which may reach its child, too. A clean stop needs the child's snapshot.
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         if take_locks is not None:
-            # The signal ends this process.
+            # If taking the locks hangs, the timer's signal ends this process.
             signal.setitimer(signal.ITIMER_REAL, limit_s)
             take_locks()
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -218,7 +223,7 @@ def _keep_only(report_to: int, kept: Collection[int]) -> None:
 
 
 def _stop_descriptor() -> int:
-    """Return a number above all open descriptors. To close a billion numbers can take minutes."""
+    """Return a number above all open descriptors. Closing all numbers up to the limit could take minutes."""
     try:
         return max(map(int, os.listdir("/proc/self/fd"))) + 1
     except OSError:

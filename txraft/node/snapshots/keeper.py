@@ -1,7 +1,7 @@
 """
 Everything that a node does with snapshots: it restores, takes, sends and receives them.
 
-The parts are in `taking` (of this server's own state) and `transfer` (to and from other servers).
+`taking` writes this server's own state. `transfer` exchanges snapshots with other servers.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 _log = Logger()
 
 NOTABLE_STALL_S = 0.1
-"""A turn that takes longer than this is logged, because elections begin soon after. In seconds."""
+"""A restore that blocks the server for this many seconds is logged, because a longer one causes an election."""
 
 APPLIED_WITHIN_S = 30.0
 """How long `SnapshotKeeper.hold` waits for an entry that this server lacks, in seconds."""
 
 _FOLLOWERS_SHARE = 2
-"""A follower's limit for its log is this many times a leader's. Mostly the leader's is enough."""
+"""A follower's limit for its log is this many times a leader's. Usually the leader's limit stops the growth first."""
 
 
 @attrs.frozen
@@ -87,7 +87,7 @@ class HeldSnapshot:
 
 @attrs.frozen
 class _Waiter:
-    """Waits until the entry at `index` is applied. `limit` ends that."""
+    """Waits until the entry at `index` is applied. `limit` is its timeout."""
 
     index: int
     reached: Deferred[None]
@@ -98,7 +98,8 @@ class SnapshotKeeper:
     """
     The snapshots of one server.
 
-    :ivar look_at_bytes: from this `Log.added_bytes` on, `carry_out` has work in each flush. Until then, in each tick.
+    :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `carry_out` in each flush. Before, once a tick is
+        enough.
     :ivar is_rebuilding: returns whether this server waits for a snapshot that replaces its state.
     :ivar on_restored: called when a snapshot has become the state.
     """
@@ -163,26 +164,26 @@ class SnapshotKeeper:
 
     @property
     def has_news(self) -> bool:
-        """Whether there is a new snapshot, because of which the log can be compacted."""
+        """Whether there is a new snapshot, so that the log can be compacted."""
         kept = self._store.kept()
         return bool(kept) and self._compacted[:1] != (kept[0].meta.last_index,)
 
     def carry_out(self, raft: Raft, wanted: tuple[str, ...]) -> None:
         """
-        Do at a flush what is due: send, take and receive snapshots, and forget what the log needn't keep.
+        Do the work that is due at a flush: send and take snapshots, and compact the log.
 
         :param wanted: see `Ready.snapshots`.
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
-        # A wrong state must not spread. It could become the majority's.
+        # A quarantined leader sends no snapshot. Its wrong state could become the majority's.
         self._sender.carry_out(leader, () if self._server.is_quarantined else wanted)
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending
         self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index)
         if newest is not None:
-            # What can be forgotten depends on these alone. `is_applied`: a received snapshot may be ahead of the
-            # machine.
+            # Compact again only if one of these values has changed. `is_applied` is among them, since a received
+            # snapshot may be ahead of the machine.
             is_applied = raft.applied_index >= newest.meta.last_index
             key = (newest.meta.last_index, is_applied, leader, leader and leader.snapshots.held_index)
             if key != self._compacted:
@@ -216,7 +217,7 @@ class SnapshotKeeper:
         self._end_waiters(lambda waiter: True, SnapshotRefused("this server is stopping"))
         return self.taker.stop()
 
-    # -- this server's own
+    # -- this server's own snapshots
 
     def take(self, anew: bool = False) -> Deferred[Snapshot]:
         """
@@ -243,7 +244,7 @@ class SnapshotKeeper:
     def require_confirmed(self) -> None:
         """:raises SnapshotRefused: this server's state must not get into a snapshot."""
         if self.is_rebuilding():
-            # It would pass for the snapshot that is to replace this state.
+            # Our own snapshot would be mistaken for the one that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         raft, state = self._server.raft, self._state
         assert raft is not None
@@ -253,7 +254,7 @@ class SnapshotKeeper:
             raise SnapshotRefused("this server has yet to compare its replay with its earlier digest")
 
     def describe(self, index: int = 0) -> SnapshotMeta:
-        """Return what a snapshot of the present state stands for, or one that ends at an earlier `index`."""
+        """Return the metadata for a snapshot of the present state, or for one that ends at an earlier `index`."""
         raft = self._server.live_raft()
         if raft is None:
             raise SnapshotRefused("this server is not running")
@@ -262,9 +263,9 @@ class SnapshotKeeper:
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
     def _take_if_due(self, raft: Raft, newest_index: int) -> None:
-        """Called even if nothing was applied: a failed attempt becomes due again after some time."""
+        """Take a snapshot if one is due. Call this even if nothing was applied, so that a failed attempt is retried."""
         log_bytes = self._log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
-        # Somebody has deleted the newest snapshot, or the disk has damaged it. The older one doesn't reach to our log.
+        # The newest snapshot was deleted or damaged, and there is a gap between the older one and the log.
         is_missing = newest_index < raft.log.base_index
         if raft.is_restored and self.taker.is_due(log_bytes, is_missing):
             self._take_in_time()
@@ -275,7 +276,7 @@ class SnapshotKeeper:
         self.take().addErrback(lambda _: None)
 
     def take_unless_kept(self, index: int) -> None:
-        """Begin a snapshot, unless a kept one includes this entry. After a failure, this pauses like any other."""
+        """Begin a snapshot, unless a kept one includes this entry. After a failure, the usual pause applies."""
         kept = self._store.kept()
         if not (kept and kept[0].meta.last_index >= index) and self.taker.is_due(self._log_bytes, is_missing=True):
             self._take_in_time()
@@ -298,13 +299,13 @@ class SnapshotKeeper:
         # If the directory of the snapshots can't be used, the next snapshot says so.
         return self._log_store.restore_files().addCallbacks(take_if, lambda _: None)
 
-    # -- a leader's
+    # -- snapshots from the leader
 
     def _install(self, snapshot: Snapshot, restore: Restore | None) -> None:
         """
         Tell the core of a leader's snapshot, which is durable here. If it replaces the log, make it the state, too.
 
-        :param restore: makes it the state; None if this server has all entries of the snapshot.
+        :param restore: makes the snapshot the state; None if this server has all entries of the snapshot.
         """
         raft = self._server.live_raft()
         if raft is None:
@@ -345,7 +346,7 @@ class SnapshotKeeper:
         yield self.when_applied(at_least)
         snapshot = yield self._take_intact()
         if snapshot.meta.last_index < at_least:
-            # That one had begun before the entry was applied. The next one begins now.
+            # That snapshot had begun before the entry was applied. Take another.
             snapshot = yield self.take()
         assert snapshot.meta.last_index >= at_least, (snapshot.meta.last_index, at_least)
         if self._server.live_raft() is None:
@@ -357,7 +358,7 @@ class SnapshotKeeper:
 
     @inlineCallbacks
     def _take_intact(self) -> Generator[Deferred[Any], Any, Snapshot]:
-        """Take a snapshot. If that is one from before, check it, because the disk may have damaged it since."""
+        """Take a snapshot. If `take` returns an existing one, verify it, because the disk may have damaged it since."""
         before = self._store.kept()
         snapshot: Snapshot = yield self.take()
         if snapshot in before and not (yield self._store.check(snapshot)):
@@ -420,7 +421,7 @@ class SnapshotKeeper:
 
 
 class LogGrowth:
-    """The size of the log between the newest snapshot and an index that only grows. Weighs an entry once."""
+    """The size of the log between the newest snapshot and an index that only grows. Each entry is measured once."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -446,7 +447,7 @@ class LogLimit:
     """
     Keeps the log from growing without end while a snapshot takes long, or can't be taken.
 
-    At the limit, a leader refuses commands, and hands the leadership over if that lasts. A follower can't refuse
+    At the limit, a leader refuses commands, and transfers the leadership if that lasts. A follower can't refuse
     entries. At twice the limit it keeps new ones in memory, unwritten and unacknowledged. Then the leader's window for
     this follower closes, as it does for a follower with a slow disk. If such a follower is elected, it does write them.
 

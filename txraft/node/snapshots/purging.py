@@ -1,12 +1,12 @@
 """
 Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
 
-1. The server applies all writes that were acknowledged before. Then the log goes on in a new file.
+1. The server applies all writes that were acknowledged before the request. Then it continues the log in a new file.
 2. When all entries of the older files are applied, the server takes a new snapshot.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
 
-So entries that arrive meanwhile stay where they were written, and a crash leaves what a compaction may leave.
+So entries that arrive meanwhile are never moved, and a crash in the middle is as harmless as one in a compaction.
 """
 
 from __future__ import annotations
@@ -84,9 +84,11 @@ class Purger:
         return raft
 
     async def _new_snapshot(self) -> Snapshot:
-        """One from before won't do, even for the same entry: release 0.4 has left deleted rows in its snapshots."""
+        """
+        Write a new snapshot, even if one exists for this entry: release 0.4 has left deleted rows in its snapshots.
+        """
         if self._keeper.taker.status().way:
-            # That one has begun too early, so its outcome doesn't matter.
+            # Wait for the running snapshot. It has begun too early, so its outcome doesn't matter.
             with contextlib.suppress(Exception):
                 await self._keeper.take()
         if self._keeper.newest_index > self._trusted_raft().applied_index:

@@ -31,10 +31,11 @@ _Write = tuple[Callable[[bytes], Deferred[None]], bytes]
 
 SLICE_BYTES = 1 << 20
 """
-A slice ends when it has made so many bytes of chunks, even if it has time left. Large values are copied at several GB a
-second. So a limit of time alone would let a slice copy half of a state of 20 MB, and the C library keeps that memory.
+A slice ends when it has made this many bytes of chunks, even if it has time left. Large values are copied at several GB
+a second. With only a limit of time, one slice could copy half of a state of 20 MB, and the C library would keep that
+memory afterwards.
 
-A slice may also make as many bytes as the log has grown since the snapshot began. Otherwise, under heavy load, the log
+The limit rises by as many bytes as the log has grown since the snapshot began. Otherwise, under heavy load, the log
 would reach its limit before the snapshot is done.
 """
 
@@ -43,8 +44,8 @@ RETRY_S = 30.0
 
 URGENT_RETRY_S = 1.0
 """
-The same while the log is at its limit, so that commands are refused. If the failed attempt took longer than this, its
-duration counts instead, up to `RETRY_S`.
+Like `RETRY_S`, while the log is at its limit and commands are refused. If the failed attempt took longer than this, the
+pause is as long as that attempt, up to `RETRY_S`.
 """
 
 REPAIR_SHARE = 64
@@ -79,7 +80,7 @@ class SnapshotTaker:
     """
     Takes snapshots of one server's state, one at a time.
 
-    :ivar holds_state: whether a snapshot is being read from the living state. Nothing may be applied then.
+    :ivar holds_state: whether a snapshot is being read from the live state. Nothing may be applied then.
     """
 
     _log = Logger()
@@ -101,7 +102,8 @@ class SnapshotTaker:
         # Any: mypy can't see that `providedBy` has checked the type.
         self._image: Any = state.machine if ISnapshotImage.providedBy(state.machine) else None
         self._stream: Any = state.machine if IStreamedSnapshot.providedBy(state.machine) else None
-        # The log is in memory. It may be as large as a state that is in memory, too, but not as one on the disk.
+        # The log is in memory. It may grow as large as a state that is in memory, too. A state on disk may be too large
+        # for that.
         self._is_state_on_disk = state.extras.txraft_files is not None
         self.holds_state = False
         self._log_bytes = self._repair_bytes = 0
@@ -162,8 +164,8 @@ class SnapshotTaker:
         """
         Take a snapshot now. Fires with the snapshot when it is durable and verified.
 
-        If a snapshot is being taken, this waits for that one. If nothing was applied since the last, it fires with
-        that, unless it is to be written `anew`.
+        If a snapshot is being taken, this waits for that one. If nothing was applied since the newest snapshot, this
+        fires with that snapshot, unless `anew` is set.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
         the exception of the machine.
@@ -214,16 +216,20 @@ class SnapshotTaker:
                 return await self._take(way)
             except ChildFailed as error:
                 if error.raised in (StorageError.__name__, NoSpace.__name__):
-                    # Such as for a full disk. Another way would fail, too, and the log needs the room that is left.
+                    # For example, the disk is full. Another way would fail, too, and the log needs the space that is
+                    # left.
                     raise StorageError(str(error)) from error
                 if error.raised not in ("", MemoryError.__name__):
-                    # The machine would raise it here, too, and a large state would keep this server from its work.
+                    # Don't retry in this process. The machine would raise the same error, and a large state would block
+                    # the server meanwhile.
                     raise SnapshotRefused(str(error)) from error
                 self._log.warn("a snapshot by fork failed: {error}; taking it {way}", error=error, way=instead.value)
         return await self._take(instead if way is SnapshotWay.FORK else way)
 
     async def _take(self, way: SnapshotWay) -> Snapshot:
-        """Make one attempt. Each attempt describes the state anew, because the machine has gone on."""
+        """
+        Make one attempt. Each attempt gets new metadata, because more entries may have been applied since the last.
+        """
         self._way = way
         writer = self._store.begin(self._describe())
         try:
@@ -261,7 +267,9 @@ class SnapshotTaker:
         return await writer.adopt()
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
-        """Make chunks for one slice, and wait until they are written. So memory holds the chunks of one slice."""
+        """
+        Make chunks for one slice of time, wait until they are written, and repeat. So memory holds only one slice.
+        """
         log_bytes = self._log_bytes
         while made := list(self._slice(writes, SLICE_BYTES + max(0, self._log_bytes - log_bytes))):
             self._note_stall(started)

@@ -30,7 +30,7 @@ from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISna
 _log = Logger()
 
 SAID_AGAIN_S = 60.0
-"""If a server can't be sent a snapshot, it and the leader log that this often at most, in seconds."""
+"""While transfers of a snapshot keep failing, sender and receiver log that at most this often, in seconds."""
 
 
 @attrs.frozen
@@ -90,7 +90,7 @@ class _Outgoing:
 @attrs.define(eq=False)
 class SnapshotSender:
     """
-    Sends the newest snapshot to the servers that need it, one at a time to each. The end of the leadership ends it.
+    Sends the newest snapshot to the servers that need it, one at a time to each. Transfers end with the leadership.
 
     :ivar sent_count: how many snapshots have arrived at other servers.
     :ivar _renew: called to take a new snapshot when the newest turns out to be damaged.
@@ -208,7 +208,7 @@ class SnapshotSender:
 
     def _check(self, outgoing: _Outgoing) -> None:
         """
-        Look whether our disk has damaged the snapshot, and if so take another. No server could ever accept this one.
+        After a failed transfer, verify the snapshot, and take a new one if our disk has damaged it.
 
         One check of each snapshot in a leadership is enough.
         """
@@ -297,7 +297,8 @@ class SnapshotReceiver:
             # Refused now, because a snapshot that the core can't install would stop this server.
             raise ProtocolError(f"an impossible snapshot: {error}") from error
         try:
-            # Before it is on disk: from then on, even a restart would replace the log with it.
+            # Compare the histories before the snapshot is on disk. After that, even a restart would replace the log
+            # with it.
             compare_snapshot(raft, offer.meta)
         except TwoHistories as error:
             self._fail_with(error)
@@ -374,7 +375,7 @@ class SnapshotReceiver:
         return self._clock.seconds() - self._said_at < SAID_AGAIN_S
 
     def closed(self, incoming: Incoming) -> None:
-        """This transfer has ended."""
+        """Note that this transfer has ended."""
         if self._incoming is incoming:
             self._incoming = None
 
@@ -391,7 +392,7 @@ class SnapshotReceiver:
 @implementer(IPartialSnapshot)
 @attrs.define(eq=False)
 class Incoming:
-    """A snapshot that is being received from `sender`. Another one that begins closes it."""
+    """A snapshot that is being received from `sender`. It is closed when another transfer begins."""
 
     _receiver: SnapshotReceiver
     _sender: str
