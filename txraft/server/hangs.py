@@ -1,9 +1,9 @@
 """
-Tells the log about a call of the state machine that is slow or never ends, while it runs.
+Logs a call of the state machine that is slow or never ends, while that call is still running.
 
-Such a call blocks the reactor, so a thread watches. The reactor leaves a sign of life four times a second. Only when
-these stop does the thread read the reactor's stack, which has the entry, the method and the line. So a quick command
-pays nothing. The thread changes no state, and sends nothing to other servers.
+Such a call blocks the reactor, so a thread watches. The reactor records a sign of life four times a second. Only when
+these stop does the thread read the reactor's stack, which shows the entry, the method and the line. So the watching
+costs a quick command nothing. The thread changes no state, and sends nothing to other servers.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ STOP_S = 10.0
 """How long a stop waits for one call. Supervisors allow 30 s for the whole stop."""
 
 _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
-"""What a node asks a state machine between entries."""
+"""The methods of a state machine that a node calls outside of any entry."""
 _OF_NODE = ("txraft.node.", "txraft.sessions.")
 _CALLERS = (*_OF_NODE, "txraft.typed.")
 _OF_VERSIONS = ("txraft.typed.versions.migration_entries", "txraft.parts.database.extending")
@@ -61,7 +61,7 @@ class Call:
     :ivar title: such as `Bank.walk at entry 17`.
     :ivar lines: such as `bank.py:12 in parent, called from bank.py:30 in walk`.
     :ivar entries: as `raftctl recover` takes them, such as `17` or `17-20`. Empty: the call is for no entry.
-    :ivar can_skip: whether the cluster would go on without these entries. A timer would fire at the next one.
+    :ivar can_skip: whether skipping these entries would help. It wouldn't for a timer, which fires at the next entry.
     """
 
     frame: FrameType
@@ -108,7 +108,7 @@ def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
     """Return the method that txraft has called, and the innermost lines. Those of the user's code come first."""
     called = [frame for frame in stack if not _module(frame).startswith(_CALLERS) and not _is_pythons(frame)] or stack
     own = [frame for frame in called if not _module(frame).startswith("txraft.")] or called
-    # The function of a decorator is a local one.
+    # Skip local functions, which are usually the wrappers of decorators.
     method = next((frame for frame in called if "<locals>" not in frame.f_code.co_qualname), called[0])
     lines = [
         f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno} in {frame.f_code.co_name}"
@@ -185,11 +185,12 @@ class HangWatch:
         while not self._is_over.is_set():
             began_s, cpu_s = time.monotonic(), time.process_time()
             wait(LOOK_S)
-            # A look is late if the process was suspended, or if a call has held the GIL. Only the call uses the CPU.
+            # A late look means that the process was suspended, or that a call has held the GIL. Count only the latter,
+            # which shows as CPU time.
             self.look(min(time.monotonic() - began_s, max(2 * LOOK_S, time.process_time() - cpu_s)))
 
     def look(self, passed_s: float) -> None:
-        """Log what there is to say, `passed_s` seconds after the last look."""
+        """Check the reactor's progress, and log a slow call. `passed_s` is the time since the last look."""
         (alive_s, thread_id), raft = self._alive, self._node.raft
         position = extras_of(self._node.machine).txraft_position
         progress = alive_s, raft and raft.applied_index, position
@@ -204,7 +205,7 @@ class HangWatch:
         if call is None or (self._call is not None and call.frame is not self._call.frame):
             self._end_call(0.0)
             return
-        # The first look names the call. The last one may only find its end, such as the commit of its SQL.
+        # Keep the title from the first look. A later look may only see the call's end, such as the commit of its SQL.
         self._call = self._call or call
         if self._running_s >= (self._warned_s + REPEAT_S if self._warned_s else WARN_S):
             self._warned_s = self._running_s
@@ -248,5 +249,6 @@ class HangWatch:
             lines=call.lines,
             advice=self._advice(call),
         )
-        # An exception in the command could be caught, and a snapshot would keep half of the command's changes.
+        # Exit, and don't raise. The command could catch an exception, and a snapshot would keep half of the command's
+        # changes.
         os._exit(1)

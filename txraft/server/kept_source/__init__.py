@@ -1,12 +1,13 @@
 """
 The copies of the user's source in a data directory, and the fresh interpreters that run them.
 
-A restarted server may lack the code that its log needs. `txraft.node.deployments.kept_code` says what it needs.
+A restarted server may lack the code that its log needs. `txraft.node.deployments.kept_code` defines the interface that
+the node uses to run such code.
 
 - `collecting` reads the user's modules at the start. `late_imports` serves these bytes to the server's own imports.
 - `copies` has the format and the folder.
-- `service` is the node's `IKeptCode`. It starts a `process`, and they talk as `channel` says.
-- `child` is the program of that process. `shadowing` makes it import the copy, and none of today's files.
+- `service` is the node's `IKeptCode`. It starts a `process`, and talks to it with the protocol in `channel`.
+- `child` is the program of that process. `shadowing` makes it import the copy, and not the currently installed files.
 
 A copy never runs in the server's own process, nor in `raftctl`.
 """

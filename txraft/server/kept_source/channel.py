@@ -1,6 +1,6 @@
 """
-What a server and its child say to each other, over a pair of sockets. The child asks for each piece, so neither
-has more than one in memory.
+The protocol between a server and its child, over a pair of sockets. The child asks for each piece of data, so neither
+side has more than one piece in memory.
 
 The server begins with `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
 piece of each of the three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
@@ -24,13 +24,13 @@ STEP = 16
 
 _HEAD = struct.Struct("!BQ")
 _ENTRY_BYTES = 64
-"""What an entry counts for in a piece, beside its command."""
+"""The size that an entry adds to a piece, beside its command."""
 
 _Run = tuple[int, int, EntryKind, int, list[bytes], int]
 
 
 class Kind(enum.IntEnum):
-    """Of a frame. `ALIVE` has what the child is doing, and `FAILED` why it gives up."""
+    """The kind of a frame. The data of `ALIVE` says what the child is doing, and that of `FAILED` why it gives up."""
 
     JOB = 1
     NEXT = 2
@@ -43,7 +43,11 @@ class Kind(enum.IntEnum):
 
 
 class Job(msgspec.Struct):
-    """:ivar order: None: only make the machine."""
+    """
+    What a child has to do.
+
+    :ivar order: the replay; None: only make the machine, to test the copy.
+    """
 
     fingerprint: str
     order: Replay | None
@@ -54,7 +58,7 @@ def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
     connection.sendall(_HEAD.pack(kind, len(data)))
     rest = memoryview(data)
     while rest:
-        # Unlike that of `sendall`, the timeout begins again with each step.
+        # With `send`, the timeout begins again at each step. With `sendall`, it would limit the whole frame.
         rest = rest[connection.send(rest) :]
 
 

@@ -45,7 +45,7 @@ def main() -> NoReturn:
     # Signals for the server may reach its child, too. The server decides what becomes of the child.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
-    # Nobody reads what the user's code prints, so it would fill the pipe.
+    # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
     os.set_inheritable(int(descriptor), False)
     child = _Child(socket.socket(fileno=int(descriptor)), copy, scratch)
@@ -53,7 +53,7 @@ def main() -> NoReturn:
         child.work()
     except BaseException as error:
         child.give_up(child.explain(error), type(error).__name__)
-    # Threads and `atexit` functions of the user's must not keep it.
+    # Exit at once: the user's threads and `atexit` functions must not keep the process alive.
     os._exit(0)
 
 
@@ -93,7 +93,7 @@ class _Child:
         self._send(Kind.END)
 
     def _unpack(self, fingerprint: str) -> Manifest:
-        """Write the copy's files, if they have this fingerprint. Nothing of them has run yet."""
+        """Check that the copy's files have this fingerprint, and unpack them. None of their code has run yet."""
         manifest, contents = copies.read(self._copy)
         if manifest.machine is None:
             raise ChildFailed(manifest.obstacle)

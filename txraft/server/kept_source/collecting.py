@@ -48,7 +48,11 @@ def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
 
 
 def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
-    """Return all of a copy. Only modules that no fingerprint covers are read now, and only once in a process."""
+    """
+    Return the manifest and the modules of a copy.
+
+    Modules that a fingerprint covers were read already. The others are read now, and only once in a process.
+    """
     wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
     reference = _reference_to(wanted)
     files = tuple(each for code in codes for each in code.files)
@@ -123,7 +127,8 @@ def _reference_to(wanted: Any) -> Reference | None:
         for attribute, value in [*space.items()] if name not in _SCRIPTS else ():
             if value is wanted:
                 return Reference(name, attribute)
-    # A plugin that the program has made in passing. Without attributes, a new one is as good.
+    # The plugin has no name, because the program has created it inline. If it has no attributes, a new instance is
+    # equivalent.
     is_plain = kind is type(wanted) and getattr(wanted, "__dict__", None) == {}
     if is_plain and _is_at(kind.__module__, kind.__qualname__, kind):
         return Reference(kind.__module__, kind.__qualname__, is_called=True)

@@ -1,8 +1,8 @@
 """
-The folder `kept-source` of a data directory. Each copy is one zip file, so one rename makes it count.
+The folder `kept-source` of a data directory. Each copy is one zip file, so one rename adds it atomically.
 
-A file's name has a number, which grows with each start, and a hash of its content. It has the user's modules under
-their import paths, and `txraft.json`, which is a `Manifest`.
+A file's name has a number, which grows with each start, and a hash of its content. The file has the user's modules
+under their import paths, and `txraft.json`, which is a `Manifest`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ SCRATCH = "scratch-"
 
 FORMAT = 1
 MAX_ALIKE = 4
-"""So many copies may have the same fingerprints. A program that crashes in a loop may rewrite a file at each start."""
+"""
+The most copies with the same fingerprints. Without a limit, a program in a crash loop could add one at each start.
+"""
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -47,10 +49,11 @@ class Reference(msgspec.Struct, frozen=True):
 
 class Manifest(msgspec.Struct, frozen=True):
     """
-    What a copy has, and how its server has made the machine.
+    What a copy contains, and how its server has made the machine.
 
-    :ivar codes: by fingerprint: that of the class, and those of its old classes.
-    :ivar machine: None if no other process can make it. `obstacle` then says why, and the copy has no modules.
+    :ivar codes: the recipe for each fingerprint: that of the class, and those of its old classes.
+    :ivar machine: how to import the machine. None if no other process can. `obstacle` then says why, and the copy has
+        no modules.
     :ivar options: the plugin's keys.
     :ivar decimals: the precision, the rounding and the traps of `decimal`, which a program may set before it serves.
     :ivar files: the path in the zip file of each module.
@@ -158,10 +161,10 @@ class Folder:
             self._files.rename(same.path if same else self._write(data), made.path)
         except FileNotFoundError as error:
             raise StorageError(f"{error.filename} was deleted") from None
-        # Also for a copy that was there: the last start may have crashed before these syncs.
+        # Sync even if the copy existed already: the last start may have crashed before these syncs.
         self._syncs.directory_of(made.path)
         self._syncs.directory_of(self.path)
-        # A damaged file of this content is now replaced.
+        # Delete older files with this hash. They are damaged, and the new file replaces them.
         self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
         return [made, *(copy for copy in copies if copy.digest != digest)]
 
@@ -178,7 +181,7 @@ class Folder:
         return path
 
     def delete(self, paths: Iterable[str]) -> None:
-        """Delete files. One that stays only takes space, and the next start finds it again."""
+        """Delete files, and ignore errors. A file that stays only takes space, and the next start finds it again."""
         for path in paths:
             with contextlib.suppress(StorageError):
                 self._files.unlink(path)

@@ -1,8 +1,8 @@
 """
-Gives a late import the bytes that the server has read at its start.
+Makes an import after the server's start use the source that the server has read at its start.
 
-A command may import a module long after the start, when a deployment has already replaced the file. Code would then run
-that the fingerprint doesn't name.
+A command may import a module long after the start, when a deployment has already replaced the file. Without this
+module, the server would then run code that its fingerprint doesn't cover.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class LateImports(Service):
     """
     A finder in `sys.meta_path`, while the server runs.
 
-    It serves each module's first import only. It steps back when the program reloads the machine's module, or imports
-    it anew, as reloaders and tests do: that program wants today's files.
+    It serves each module's first import only. It stops serving when the program reloads the machine's module, or
+    imports it anew, as reloaders and tests do. Such a program wants the current files.
     """
 
     def __init__(self, source: Source) -> None:
@@ -75,7 +75,7 @@ class LateImports(Service):
         return getattr(sys.modules.get(self._root), "__spec__", None)
 
     def show(self, module: Module) -> None:
-        """Let tracebacks show the lines that run. Without a time, `linecache` doesn't look at the file."""
+        """Let tracebacks show the lines that really run. With None as the mtime, `linecache` never rereads the file."""
         lines = importlib.util.decode_source(module.data).splitlines(keepends=True)
         linecache.cache[module.path] = len(module.data), None, lines, module.path
         self._shown[module.name] = module.path
@@ -95,7 +95,8 @@ class _Loader(SourceFileLoader):
         self._module, self._finder = module, finder
 
     def path_stats(self, path: str) -> Any:
-        # So Python neither reads a .pyc, which may be of today's file, nor writes one that would pass for it.
+        # This error keeps Python from reading a .pyc, which may belong to the new file. It also keeps Python from
+        # writing a .pyc that would be mistaken for the new file's.
         raise OSError
 
     def get_data(self, path: str) -> bytes:

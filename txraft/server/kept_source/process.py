@@ -1,8 +1,8 @@
 """
 The server's side of a child that runs a copy.
 
-Each child has a thread, which starts it and does all the waiting. So this needs nothing of the reactor that an embedded
-server lacks, such as a handler of SIGCHLD.
+Each child has a thread, which starts it and does all the waiting. So this module needs no handler of SIGCHLD, which the
+reactor of an embedded server lacks.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from txraft.server.kept_sour
 
 def interpreter() -> str:
     """
-    Return the program of this Python. Under uWSGI or mod_wsgi, `sys.executable` is another one.
+    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
 
     :raises ChildFailed: there is none.
     """
@@ -77,7 +77,7 @@ class Process:
         return self._thread.run(self._send, kind, data)
 
     def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
-        """Do the same with a piece that is made in the thread."""
+        """Like `send`, but take the next of `pieces` in the thread."""
         return self._thread.run(lambda: self._send(kind, next(pieces, None)))
 
     def receive(self) -> Deferred[tuple[Kind, bytes]]:
@@ -98,7 +98,7 @@ class Process:
     # -- in the thread
 
     def _start(self, job: Job) -> None:
-        # Such as -O, which changes what an `assert` in a command does.
+        # Pass on Python's flags. For example, -O changes what an `assert` in a command does.
         flags = cast(Any, subprocess)._args_from_interpreter_flags()
         try:
             with self._closing:

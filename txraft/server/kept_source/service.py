@@ -1,4 +1,4 @@
-"""The node's `IKeptCode`: stores this start's copy, knows the others, and lets children run them."""
+"""The node's `IKeptCode`: stores a copy of the running code, lists the earlier copies, and runs them in children."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from txraft.util.clock import Periodic
 R = TypeVar("R")
 
 CHECK_S = 5.0
-"""How often to look for deleted copies, and to try again to store this start's."""
+"""How often to check for deleted copies, and to retry storing the copy of the running code."""
 
 _log = Logger()
 
@@ -116,7 +116,9 @@ class KeptSource(MultiService):
             self._disk.run(self._restore, self._known(), self._own).addCallback(self._checked)
 
     def _restore(self, known: list[Copy], own: Copy | None) -> tuple[list[Copy], Copy | None]:
-        """Return the copies that are still there, and this start's, which is written again if it is missing."""
+        """
+        Return the copies that still exist, and the copy of the running code. Write that one again if it is missing.
+        """
         present = [copy for copy in known if os.path.exists(copy.path)]
         if own in present:
             return present, own
@@ -141,7 +143,7 @@ class KeptSource(MultiService):
             return
         if doomed := [copy for copy in copies.superfluous(self._known(), fingerprints) if copy != self._own]:
             self._forget(doomed)
-            # A check that is under way reports them once more.
+            # Forget them again after the deletion, since a check that is under way may still report them.
             self._disk.run(self._folder.delete, [copy.path for copy in doomed]).addCallback(
                 lambda _: self._forget(doomed)
             )

@@ -1,8 +1,8 @@
 """
-Makes a child import the user's modules from a copy. Python, txraft and libraries come from today's files.
+Makes a child import the user's modules from a copy. Python, txraft and libraries come from the installed files.
 
-A command that misses a module or a file would only raise an exception. That is a result like any other, so the state
-would differ unnoticed. So the child gives up at once if the code asks for something that the copy lacks.
+A command that can't find a module or a file would only raise an exception. An exception is a result like any other, so
+the state would differ unnoticed. So the child gives up at once if the code asks for something that the copy lacks.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ class Shadow:
         self._is_judging = False
 
     def install(self) -> None:
-        """Begin, for good."""
+        """Install the finder and the audit hook, for the rest of the process's life."""
         sys.dont_write_bytecode = True
-        # A .pth file or sitecustomize may have imported today's files.
+        # A .pth file or sitecustomize may have imported the installed versions of these modules.
         for name in self._files:
             sys.modules.pop(name, None)
         for name in self._absent:
             package = name.rpartition(".")[0]
             if not package or (package not in self._files and os.path.isdir(self._place_of(package))):
-                # An optional import fails as it did then.
+                # An optional import must fail, as it did when the copy was made.
                 sys.modules.setdefault(name, None)  # type: ignore[arg-type]
         sys.meta_path.insert(0, self)
         sys.addaudithook(self._audit)
@@ -80,7 +80,7 @@ class Shadow:
         return os.path.join(self._directory, *package.split("."))
 
     def _is_users(self, spec: ModuleSpec) -> bool:
-        # The answer may need imports of its own.
+        # `is_users` may import modules itself. The flag keeps `find_spec` from recursing.
         self._is_judging = True
         try:
             # Python has modules that `sys.stdlib_module_names` lacks, such as its build's settings.
