@@ -16,7 +16,7 @@ CLAIM_TIMEOUTS = 3
 """
 Any server claims the members in its log after this many election timeouts without a leader.
 
-To *claim* a peer is to tell it that it is a member of this cluster. See `Belonging.claimed`.
+To *claim* a peer is to name its data directory in the handshake. See `Contact.is_claimed`.
 """
 
 

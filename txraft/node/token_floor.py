@@ -4,8 +4,8 @@ lost history may have used.
 
 `txraft.typed.versions.token_floor` has what the entry does. No token may be drawn before it. So until the entry is in
 the log, the leader appends no commands. It also stops the clock, since a timer may pass a lock on or add a job. And it
-votes for no other server. So only the server that `raftctl` has prepared can lead, and no other one has to know these
-rules.
+makes no other server a voter. So only the server that `raftctl` has prepared can lead, and no other one has to know
+these rules.
 """
 
 from __future__ import annotations
