@@ -2,6 +2,7 @@
 Typed machines over HTTP: the port that `api_port` opens. `docs/http.md` describes it for users.
 
 - `connection`: HTTP itself, with the limits of size and time.
+- `parsing`: makes requests of a connection's bytes, with httptools.
 - `exchange`: a request and the way to its response.
 - `passing`: how a standby gets its requests answered by the leader.
 - `port`: who may ask, and for which path.
