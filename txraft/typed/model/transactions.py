@@ -84,13 +84,10 @@ class Undo:
 
     def heappush(self, heap: list[T], item: T) -> None:
         """Do `heapq.heappush`, and record it."""
-        if self.depth and heap and not item < heap[(len(heap) - 1) >> 1]:  # type: ignore[operator]
-            # The item stays at the end of the heap, as most new jobs do.
-            self._steps.append((heap.pop, ()))
-        elif self.depth:
+        if self.depth:
             path, at = [], len(heap)
-            while at:
-                at = (at - 1) >> 1
+            # The parents that the item passes. Most new jobs pass none.
+            while at and item < heap[at := (at - 1) >> 1]:  # type: ignore[operator]
                 path.append((at, heap[at]))
             self._steps.append((_restore_heap, (heap, len(heap), path)))
         heapq.heappush(heap, item)  # type: ignore[type-var]
