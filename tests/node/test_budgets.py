@@ -13,6 +13,7 @@ from txraft.core.leader import NOTICES_TO_ALL
 from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
+from txraft.node.requests.pending import LARGE_BATCH
 from txraft.testing.world.cluster import Cluster
 
 
@@ -245,3 +246,36 @@ def test_a_read_at_a_follower_after_a_write_waits_for_no_heartbeat(asked):
     one_by_one(cluster, lambda: nodes[0].propose(b""), 1)
     one_by_one(cluster, lambda: nodes[asked].read(b"").addCallback(results.append), 1)
     assert len(results) == 1
+
+
+# -- the end of a leader's write flushes only if something waits for it
+
+
+def with_a_slow_leader() -> tuple[Cluster, list[RaftNode]]:
+    cluster, nodes = quiet_cluster()
+    # The leader measures its speed with the first write, and flushes at every event meanwhile.
+    one_by_one(cluster, lambda: nodes[0].propose(b""), 2)
+    assert not nodes[0].succession.has_work
+    cluster.servers[nodes[0].settings.server_id].disk_seconds = lambda: 0.02
+    return cluster, nodes
+
+
+def test_a_leader_whose_disk_is_the_slowest_answers_at_the_end_of_its_write():
+    cluster, (leader, _, _) = with_a_slow_leader()
+    results: list[object] = []
+    one_by_one(cluster, lambda: leader.propose(b"").addCallback(results.append), 1)
+    assert leader.raft.commit_index > leader.raft.log.durable_index and not results
+    cluster.run(0.02)
+    assert results
+
+
+@pytest.mark.parametrize("count", [1, LARGE_BATCH], ids=["gathered", "appended"])
+def test_a_leader_begins_its_next_write_without_an_answer_or_a_tick(count):
+    cluster, (leader, *followers) = with_a_slow_leader()
+    for follower in followers:
+        cluster.pause(follower.settings.server_id)
+    before = leader.raft.log.last_index
+    one_by_one(cluster, lambda: leader.propose(b""), 1)
+    one_by_one(cluster, lambda: leader.propose_many([b""] * count), 1)
+    cluster.run(0.04)
+    assert leader.raft.log.durable_index == before + 1 + count
