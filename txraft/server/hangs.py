@@ -215,7 +215,7 @@ class HangWatch:
 
     def _end_call(self, more_s: float) -> None:
         call, seconds = self._call, self._running_s + more_s
-        # Without an entry, this may have been the last of many quick queries.
+        # Many quick queries in a row can look like one slow call. So log a query only if a warning has named it.
         if call is not None and (call.entries or self._warned_s):
             _log.info("{call} took about {seconds:.0f} s; the server waited for it", call=call.title, seconds=seconds)
         self._call, self._running_s, self._stopping_s, self._warned_s = None, 0.0, 0.0, 0.0

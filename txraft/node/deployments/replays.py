@@ -88,7 +88,7 @@ class Replays:
             self._prune(raft, self.kept, active)
 
     def forget(self) -> None:
-        """End the replay, since the state is confirmed. The store takes only one snapshot at a time."""
+        """Cancel the child once the state is confirmed. Its snapshot would keep this server from taking its own."""
         if self._child is not None:
             self._child.cancel()
         self.problem, self._lacks_libraries = "", False

@@ -269,8 +269,8 @@ class _Loop(Generic[T]):
             try:
                 if self._is_idle and may_wait:
                     await self._wait_for_turn()
-                # A claim that also finishes jobs never starts a last attempt. So if it gets no job, one may still be
-                # due.
+                # If this claim also reports finished jobs, it skips each job that is at its last attempt. An empty
+                # answer then doesn't prove that the queue has no due job.
                 is_report = bool(self._batch.done())
                 jobs = await self._claim()
                 if jobs and await self._is_fresh(jobs[0]):

@@ -20,7 +20,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def arrives_equal(parameter: str) -> Callable[[F], F]:
-    """Let clients refuse a call if this required argument wouldn't arrive equal. A tuple may arrive as a list."""
+    """
+    Return a decorator that makes clients refuse a call if the server would get another value than the caller passed.
+
+    :param parameter: the name of the required parameter to check. A tuple that arrives as a list counts as equal.
+    """
 
     def mark(method: F) -> F:
         vars(method)["txraft_equal"] = parameter

@@ -98,7 +98,7 @@ class Store(Nested, Protocol):
         """
 
     def limit(self, max_bytes: int) -> None:
-        """Use the limit of the active version, and the rules of its revision."""
+        """Set the active version's size limit. From now on, SQL also follows the rules of the active revision."""
 
     def install(self, content: Any) -> None:
         """Replace the content."""
@@ -115,7 +115,7 @@ class Store(Nested, Protocol):
         """Free the files and the memory, for good."""
 
     def fail(self, error: DatabaseFailed) -> DatabaseFailed:
-        """Set `trouble`."""
+        """Note that the store has failed on this server: see `trouble`."""
 
     def begin_query(self) -> None:
         """Limit the time of statements, until `end_query`."""
