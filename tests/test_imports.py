@@ -78,8 +78,8 @@ RULES = {
     "monitoring net node seams storage typed util",
     "server.check_config": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions "
     "storage typed",
-    "server.kept_source": "config.keys config.plugins core.log errors fingerprint interfaces libraries node seams "
-    "server.machine_files server.plan storage.files storage.writer typed util",
+    "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors fingerprint interfaces "
+    "libraries node seams server.machine_files server.plan storage.files storage.writer typed util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors fingerprint frontend interfaces "

@@ -131,6 +131,39 @@ def test_a_log_with_entries_of_two_codes_is_replayed_by_both():
     world.check(third)
 
 
+def with_a_fatal_entry(is_checked=False):
+    """The servers have changed code after a crash, and each child fails at the third sale."""
+    world = with_a_past(check_percent=0)
+    world.sell(5000)
+    index = max(world.node(name)._state.changed_index for name in world.ids)
+    if is_checked:
+        world.wait(lambda: world.cluster.elect().replicas.check_at_once(world.cluster.elect().raft))
+    world.run(1)
+    world.kill(*world.ids)
+    for name in world.ids:
+        world.kept[name].fatal_index = index
+    restart(world, world.ids, capped)
+    world.wait(lambda: all("past_unconfirmed" in world.reasons(name) for name in world.ids))
+    return world, index
+
+
+def test_only_the_operator_gets_past_a_fatal_entry_and_earlier_results_stay():
+    world, index = with_a_fatal_entry()
+    world.run(30)
+    assert f"The new code then applies entry {index} and" in world.reasons("s1")["past_unconfirmed"].sentence
+    assert not any(map(world.serves, world.ids))
+    world.stop("s1")
+    world.start("s1", capped, **ACCEPT_CAPPED)
+    world.wait(lambda: world.all_serve(capped))
+    assert {server.machine.machine.total for server in world.cluster.servers.values()} == {20 + 5000 + 1000}
+
+
+def test_an_entry_before_an_own_digest_is_not_taken_for_fatal():
+    world, _ = with_a_fatal_entry(is_checked=True)
+    assert "Start the old code once" in world.reasons("s1")["past_unconfirmed"].sentence
+    assert not world.snapshots
+
+
 def test_a_single_server_refuses_if_its_copy_fails_and_says_why():
     world = with_a_past(size=1)
     world.kill("s1")

@@ -87,6 +87,41 @@ def test_without_a_copy_a_single_server_refuses_and_the_override_accepts_one_cod
     assert balance(server) == 20
 
 
+def after_a_fatal_command(tmp_path, stack, fault):
+    """Return three servers that have acknowledged 5020, and have then got a command that runs this line."""
+    source = OLD.replace("if amount < 0:", f"if amount == 1313:\n            {fault}\n        if amount < 0:")
+    servers = deploy(tmp_path, stack, source=f"import os\n{source}")
+    deposit_5020(*servers)
+    with client_of(*servers, timeout=2) as bank, pytest.raises(TxraftError):
+        bank.deposit("ann", 1313)
+    return servers
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["os._exit(9)", pytest.param("while True: pass", marks=pytest.mark.soak)])
+def test_the_correction_of_a_fatal_command_needs_the_operator_and_changes_no_earlier_result(tmp_path, stack, fault):
+    servers = after_a_fatal_command(tmp_path, stack, fault)
+    for server in servers:
+        server.kill()
+    for server in servers:
+        server.start(LIMITED)
+    override = servers[0].wait_for("all earlier results stay")
+    assert re.search(r'fails at entry (\d+), deposit\("ann", 1313\).* applies entry \1 and', servers[0].output)
+    stop(servers[0])
+    servers[0].start(None, "--set", override)
+    wait_until_all_have(servers, 5020)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_the_correction_needs_no_operator_if_each_server_has_noted_that_it_stopped_before_the_entry(tmp_path, stack):
+    servers = after_a_fatal_command(tmp_path, stack, "raise MemoryError")
+    assert [server.process.wait(DEADLINE_S) for server in servers] == [1, 1, 1]
+    for server in servers:
+        server.start(LIMITED)
+    wait_until_all_have(servers, 5020)
+
+
 @pytest.mark.long
 def test_a_clean_stop_of_all_servers_under_load_needs_no_replay(tmp_path, stack):
     servers = deploy(tmp_path, stack)

@@ -193,9 +193,9 @@ def soak(*values):
         ),
         soak("pkgutil.get_data('bank', 'rates.csv')", "it opens the data file rates.csv"),
         soak("os.listdir(os.path.dirname(__file__))", "it looks into"),
-        (f"while {IN_CHILD}: pass", "no progress for 2 s while it applied entry .* snapshot_child_timeout"),
-        soak(f"{IN_CHILD} and os.kill(os.getpid(), 9)", "ended by signal 9 while it applied entry"),
-        soak(f"{IN_CHILD} and os._exit(3)", "ended with exit status 3 while it applied entry"),
+        (f"while {IN_CHILD}: pass", r"at entry \d+, add\(1\): .*no progress for 2 s .* snapshot_child_timeout"),
+        soak(f"{IN_CHILD} and os.kill(os.getpid(), 9)", r"at entry \d+, add\(1\): .*ended by signal 9"),
+        soak(f"{IN_CHILD} and os._exit(3)", r"at entry \d+, add\(1\): .*ended with exit status 3"),
     ],
 )
 @in_asyncio

@@ -44,11 +44,12 @@ class KeptCode:
     The copies on one simulated disk. A child works in this process, and ends a little later.
 
     :ivar problem: with one, each child fails.
+    :ivar fatal_index: a child crashes at this entry.
     """
 
     def __init__(self, world, name):
         self.copies, self.problem, self.replays = {}, "", 0
-        self._world, self._name = world, name
+        self._world, self._name, self.fatal_index = world, name, 0
 
     def has(self, fingerprint):
         return fingerprint in self.copies
@@ -71,6 +72,8 @@ class KeptCode:
     async def _replay(self, order, runs, store):
         await self._start()
         self.replays += 1
+        if runs[0].first_index <= self.fatal_index <= order.meta.last_index:
+            raise kept_code.FailedAtEntry(f"it fails at entry {self.fatal_index}", "", self.fatal_index)
         server, sessions, chunks = self._world.cluster.servers[self._name], [], []
         if order.snapshot is not None:
             reader = await store.open(order.snapshot)

@@ -16,7 +16,7 @@ from zope.interface import Interface
 
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import WrongVersion
+from txraft.errors import ChildFailed, WrongVersion
 from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.replicas.digests import Digester
@@ -42,6 +42,14 @@ class Replay:
     meta: SnapshotMeta
     expected: Report | None = None
     ignores_libraries: bool = False
+
+
+class FailedAtEntry(ChildFailed):
+    """The kept code has crashed, hung or raised a fatal exception while it applied the entry at `index`."""
+
+    def __init__(self, why: str, raised: str, index: int) -> None:
+        super().__init__(why, raised)
+        self.index = index
 
 
 class IKeptCode(Interface):

@@ -4,6 +4,10 @@ Confirms this server's state with the code that it has kept. `txraft.node.deploy
 A child process begins at the newest snapshot, and applies the entries for which one code was active. It writes a
 snapshot, which counts as confirmed, and the server restores that. If the log has entries of several codes, one child
 runs after the other.
+
+The kept code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
+before that entry, so all earlier results are confirmed. The rest needs an `Excuse`, because a child's timeout or lack
+of memory doesn't prove that no server has applied the entry.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from twisted.python.failure import Failure
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.node.deployments import kept_code
-from txraft.node.deployments.kept_code import IKeptCode
+from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode
 from txraft.node.deployments.rules import Replay
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.confirmation import last_own_digest, unapplied
@@ -37,16 +41,20 @@ class Replays:
 
     :ivar kept: the copies; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
+    :ivar fatal_index: the entry at which the last child has crashed or hung, if all earlier ones are confirmed; else 0.
     :ivar on_other_libraries: called when a child has replayed entries with other libraries than they had.
     """
 
     def __init__(self, server: LocalServer, state: State, store: ISnapshotStore, snapshots: SnapshotKeeper) -> None:
         self.kept: IKeptCode | None = None
         self.problem = ""
+        self.fatal_index = 0
         self.on_other_libraries: Callable[[], None] = lambda: None
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
         self._lacks_libraries = False
+        self._stop_index = 0
+        """A child that begins before this entry also ends before it."""
         self._probe: Deferred[Any] | None = None
         self._probed: tuple[str, str | None] = "", None
         """The fingerprint of the last probe, and why it has failed. None while it runs."""
@@ -91,7 +99,7 @@ class Replays:
         """Cancel the child once the state is confirmed. Its snapshot would keep this server from taking its own."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._lacks_libraries = "", False
+        self.problem, self._lacks_libraries, self._stop_index = "", False, 0
 
     def stop(self) -> None:
         """End the children."""
@@ -134,7 +142,7 @@ class Replays:
             return
         state, snapshot = self._state, next(iter(self._store.kept()), None)
         first_index, ignores_libraries = self._snapshots.newest_index + 1, self._lacks_libraries
-        self._lacks_libraries = False
+        self._lacks_libraries, self.fatal_index = False, 0
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
@@ -144,6 +152,8 @@ class Replays:
             return
         ends = [each.first_index - 1 for each in later if each.fingerprint != code.fingerprint]
         last_index = min(ends, default=raft.applied_index)
+        if first_index < self._stop_index:
+            last_index = min(last_index, self._stop_index - 1)
         expected = last_own_digest(raft, first_index, last_index)
         meta = self._snapshots.describe(last_index)
         order = kept_code.Replay(code.fingerprint, snapshot, meta, expected, ignores_libraries)
@@ -154,7 +164,7 @@ class Replays:
             last=last_index,
         )
         self._child = self.kept.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
-        self._child.addBoth(self._ended, code, ignores_libraries)
+        self._child.addBoth(self._ended, code, order)
 
     def _first_change(self, raft: Raft, first_index: int) -> int:
         """
@@ -169,16 +179,27 @@ class Replays:
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return next(calls, unconfirmed_index)
 
-    def _ended(self, outcome: object, code: Activate, ignores_libraries: bool) -> None:
+    def _ended(self, outcome: object, code: Activate, order: kept_code.Replay) -> None:
         self._child, self.problem = None, ""
         if not isinstance(outcome, Failure):
-            if ignores_libraries:
+            if order.ignores_libraries:
                 self.on_other_libraries()
         elif not outcome.check(CancelledError):
             self.problem = outcome.getErrorMessage()
             own = self._state.libraries.items()
-            self._lacks_libraries = not ignores_libraries and not (code.libraries or {}).items() <= own
+            self._lacks_libraries = not order.ignores_libraries and not (code.libraries or {}).items() <= own
             _log.warn("the kept code {code} can't replay the log: {why}", code=code.fingerprint, why=self.problem)
+            if isinstance(outcome.value, FailedAtEntry):
+                self._note_failing_entry(outcome.value.index, order)
+
+    def _note_failing_entry(self, index: int, order: kept_code.Replay) -> None:
+        if order.expected is not None and index <= order.expected.index:
+            # This server has applied the entry before. So the child differs, and its earlier results may differ, too.
+            return
+        if self._state.unconfirmed_index < index:
+            self.problem, self._stop_index = "", index
+        else:
+            self.fatal_index = index
 
 
 def _no_copy(fingerprint: str) -> str:

@@ -487,6 +487,7 @@ class Deployments:
             is_proven=self.is_proven,
             why_no_copy=self._replays.why_no_copy,
             why_no_replay=self._replays.problem,
+            fatal_index=self._replays.fatal_index,
         )
         return texts.reason_of(facts, found)
 

@@ -42,7 +42,7 @@ class Found(NamedTuple):
     :ivar parts: the parts of its state that differed at the last check.
     :ivar differs: see `Standing`.
     :ivar is_proven: see `Deployments`.
-    :ivar why_no_copy: see `Replays`. `why_no_replay` is `Replays.problem`.
+    :ivar why_no_copy: see `Replays`, like `fatal_index`. `why_no_replay` is `Replays.problem`.
     """
 
     changes: str
@@ -51,6 +51,7 @@ class Found(NamedTuple):
     is_proven: bool
     why_no_copy: str | None
     why_no_replay: str
+    fatal_index: int
 
 
 def reason_of(facts: Facts, found: Found) -> Reason:
@@ -163,6 +164,15 @@ def _refusal(facts: Facts, found: Found) -> str:
     replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
     flag = f'`--set accept_changed_code={facts.fingerprint}` (embedded: `accept_changed_code="{facts.fingerprint}"`)'
+    if found.why_no_replay and found.fatal_index:
+        entry = f"entry {found.fatal_index}"
+        return (
+            f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. So this server serves "
+            f"nothing. No data is lost. {others}If {entry} has stopped or hung the servers, and you have corrected "
+            f"that, restart this server with {flag}. The new code then applies {entry} and the later ones, and all "
+            f"earlier results stay. But if a server has got past {entry}, that can change acknowledged results. In "
+            "that case, start the old code once, and stop it when it serves. See docs/troubleshoot.md."
+        )
     return (
         f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
         f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, and stop "

@@ -20,7 +20,13 @@ from txraft.node.deployments.kept_code import Replay
 
 PIECE_BYTES = 256 << 10
 STEP = 16
-"""A child applies at most so many entries between two signs of life."""
+"""Long runs are cut after so many entries, so that a piece stays small."""
+POSITION = "txraft.position"
+"""
+A file in the child's directory, with the index of the entry that it applies, in 8 bytes; 0 if there is none.
+
+The server reads it after a failure. A frame for each entry would make the child wait for the server's GIL.
+"""
 
 _HEAD = struct.Struct("!BQ")
 _ENTRY_BYTES = 64

@@ -78,6 +78,7 @@ class _Child:
         self._connection, self._copy, self._scratch = connection, copy, scratch
         self._doing = ""
         self._alive_at = 0.0
+        self._position = -1
         # The user's code may import in threads of its own.
         self._sending = threading.RLock()
 
@@ -85,6 +86,7 @@ class _Child:
         job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
         self._begin("it was checked")
         manifest = self._unpack(job.fingerprint)
+        self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
         self._begin("it was imported")
         Shadow(manifest, self._scratch, self._alive, self.give_up).install()
         machine = self._make(manifest, job.fingerprint)
@@ -150,12 +152,14 @@ class _Child:
             yield data
 
     def _runs(self) -> Iterator[EntryRun]:
+        """Yield each entry alone, so that the server can name the one at which this process fails."""
         for piece in self._pieces():
-            runs = channel.decode_runs(piece)
-            self._begin(f"it applied entry {runs[0].first_index} or a later one")
-            for run in runs:
-                self._doing = f"it applied entry {run.first_index} or a later one"
-                yield run
+            self._begin("it replayed the log")
+            for run in channel.decode_runs(piece):
+                for index, data in enumerate(run.commands, run.first_index):
+                    os.pwrite(self._position, index.to_bytes(8), 0)
+                    yield run.having(index, [data])
+            os.pwrite(self._position, bytes(8), 0)
 
     def _begin(self, doing: str) -> None:
         self._doing, self._alive_at = doing, 0.0

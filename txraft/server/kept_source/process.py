@@ -22,7 +22,8 @@ from typing import Any, cast
 import msgspec
 from twisted.internet.defer import Deferred
 
-from txraft.errors import ChildFailed
+from txraft.errors import ChildFailed, MachineError
+from txraft.node.deployments.kept_code import FailedAtEntry
 from txraft.server.kept_source import channel
 from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.copies import SCRATCH
@@ -132,7 +133,7 @@ class Process:
                 connection.settimeout(self._silence_s)
         if frame[0] is Kind.FAILED:
             raised, _, why = frame[1].decode().partition(" ")
-            raise ChildFailed(why, raised)
+            raise self._failure(why, raised) if raised == MachineError.__name__ else ChildFailed(why, raised)
         return frame
 
     @contextlib.contextmanager
@@ -141,12 +142,19 @@ class Process:
         try:
             yield self._socket
         except TimeoutError:
-            raise ChildFailed(
+            raise self._failure(
                 f"it showed no progress for {self._socket.gettimeout():g} s while {self._doing}; if that is slow and "
                 "not endless, raise snapshot_child_timeout"
             ) from None
         except (OSError, ValueError):
-            raise ChildFailed("it was cancelled" if self._is_closed else self._why_gone()) from None
+            raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
+
+    def _failure(self, why: str, raised: str = "") -> ChildFailed:
+        """Return the error for a failure that the entry in `channel.POSITION` may have caused."""
+        with contextlib.suppress(OSError), open(os.path.join(self._scratch, channel.POSITION), "rb") as file:
+            if index := int.from_bytes(file.read(8)):
+                return FailedAtEntry(why, raised, index)
+        return ChildFailed(why, raised)
 
     def _why_gone(self) -> str:
         assert self._child is not None and self._child.stderr is not None

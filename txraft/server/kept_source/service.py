@@ -12,12 +12,13 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from txraft.admin.operations.entries import call_in
 from txraft.config.keys import Config
 from txraft.core.log import EntryRun
 from txraft.errors import ChildFailed, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.deployments.kept_code import IKeptCode, Replay
+from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode, Replay
 from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.server.kept_source import channel, copies
 from txraft.server.kept_source.channel import Job, Kind
@@ -163,25 +164,28 @@ class KeptSource(MultiService):
 
     def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
         """See `IKeptCode`."""
-        return self._begin(Job(order.fingerprint, order), lambda process: _replay(process, order, runs, store))
+        return self._begin(Job(order.fingerprint, order), lambda process: _replay(process, order, runs, store), runs)
 
-    def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]]) -> Deferred[R]:
+    def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
         def ended(result: Any) -> Any:
             self._jobs.discard(done)
             return result
 
-        done = Deferred.fromCoroutine(self._with_each_copy(job, talk))
+        done = Deferred.fromCoroutine(self._with_each_copy(job, talk, runs))
         self._jobs.add(done)
         return done.addBoth(ended)
 
-    async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]]) -> R:
+    async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]) -> R:
         """Return the result with the first copy that works. :raises ChildFailed: why the newest one has failed."""
-        failures = []
+        failures: list[ChildFailed] = []
         for copy in [copy for copy in self._known() if job.fingerprint in copy.fingerprints]:
             process = Process(self._reactor, copy.path, self._search_path, self._silence_s)
             try:
                 await process.start(job)
                 return await talk(process)
+            except FailedAtEntry as error:
+                why = f"the copy of code {job.fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
+                failures.append(FailedAtEntry(why, error.raised, error.index))
             except ChildFailed as error:
                 failures.append(ChildFailed(f"the copy of code {job.fingerprint} can't run: {error}", error.raised))
             finally:
@@ -191,6 +195,13 @@ class KeptSource(MultiService):
     def _close(self, process: Process) -> None:
         self._closing.add(closed := process.close())
         closed.addCallback(lambda _: self._closing.discard(closed))
+
+
+def _entry_in(runs: Sequence[EntryRun], index: int) -> str:
+    """Return a text such as `entry 17, deposit("ann", 20)`."""
+    run = next(run for run in runs if index <= run.last_index)
+    call = call_in(run.kind, run.commands[index - run.first_index])
+    return f"entry {index}, {call}" if call else f"entry {index}"
 
 
 async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Snapshot:
