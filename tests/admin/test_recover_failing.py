@@ -273,6 +273,7 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
     shown = capsys.readouterr().out
     why = "The state machine fails there: ValueError: bad; the command is b'bad'"
     assert 0 < shown.index(f"entry 3 becomes a no-op. {why}") < shown.index("Type the cluster's name")
+    assert "Entries 1 to 4, except for 3, will be committed" in shown
     recovered = real_store(config).open()
     assert [text for _, _, text in entries(recovered.runs)][1:4] == [b"1", b"", b"2"]
 

@@ -9,6 +9,8 @@ from tests.support.admin_stub import StubServers, refusal
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.problems import NotFound
 
+PENDING = object()
+
 
 def verdict(state):
     problems = [{"sentence": "First.", "advice": "Do this."}, {"sentence": "Second\x1b.", "advice": ""}]
@@ -23,12 +25,16 @@ def health(monkeypatch, capsys):
     def run_reactor(work, screen):
         ended = []
         work(servers.clock).addCallback(ended.append)
-        servers.pass_time(1)
+        servers.pass_time(11)
         return ended[0]
 
     def run(*replies):
         named = dict(zip("abc", replies, strict=False))
-        servers.handlers = {f"{name}:29998": lambda *_, reply=reply: reply for name, reply in named.items() if reply}
+        servers.handlers = {
+            f"{name}:29998": lambda *_, reply=reply: None if reply is PENDING else reply
+            for name, reply in named.items()
+            if reply
+        }
         return raftctl.main(["health", *(f"--server={name}" for name in named)]), capsys.readouterr().out
 
     monkeypatch.setattr(connection, "run_reactor", run_reactor)
@@ -39,6 +45,11 @@ def health(monkeypatch, capsys):
 @pytest.mark.parametrize(("state", "status"), [("healthy", 0), ("degraded", 1), ("unavailable", 2), ("later", 3)])
 def test_the_exit_status_is_that_of_a_monitoring_plugin(health, state, status):
     assert health(verdict(state)) == (status, "The summary.\n  What to do: Do this.\nAlso: Second\\x1b.\n")
+
+
+def test_a_server_that_is_silent_may_be_in_a_long_command(health):
+    status, said = health(PENDING)
+    assert status == 3 and said.startswith("Unknown: no answer from a:29998: timeout\n") and "long command" in said
 
 
 def test_without_a_verdict_the_state_is_unknown(health):

@@ -46,6 +46,7 @@ _OF_NODE = ("txraft.node.", "txraft.sessions.")
 _CALLERS = (*_OF_NODE, "txraft.typed.")
 _OF_VERSIONS = ("txraft.typed.versions.migration_entries", "txraft.parts.database.extending")
 """These modules change a version, which may take long, and must not be skipped."""
+_OF_SCRIPTS = "txraft.kv.store.scripts"
 _DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")
 _SHOWN_FRAMES = 3
 
@@ -114,7 +115,8 @@ def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
         f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno} in {frame.f_code.co_name}"
         for frame in reversed(own[-_SHOWN_FRAMES:])
     ]
-    return method.f_code.co_qualname, ", called from ".join(lines)
+    is_script = any(_module(frame) == _OF_SCRIPTS for frame in called)
+    return "a Lua script" if is_script else method.f_code.co_qualname, ", called from ".join(lines)
 
 
 def _module(frame: FrameType) -> str:

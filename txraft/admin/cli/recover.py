@@ -187,10 +187,14 @@ def _risks(remains: Remains, failures: Mapping[int, str]) -> Iterator[str]:
         f"terms are equal, take the highest index. This server has term {remains.last_term} and index {last_index}."
     )
     if remains.committed_index < last_index:
-        yield (
-            f"{_entries(remains.committed_index + 1, last_index)} will be committed, even if clients were told that "
-            "these writes failed."
-        )
+        unknown = range(remains.committed_index + 1, last_index + 1)
+        skipped = [str(index) for index in failures if index in unknown]
+        if len(skipped) < len(unknown):
+            but = f", except for {' and '.join(skipped)}," if skipped else ""
+            yield (
+                f"{_entries(unknown[0], last_index)}{but} will be committed, even if clients were told that these "
+                "writes failed."
+            )
     if not remains.membership.is_voter(server_id):
         yield f"{server_id} is not a voter, so it may be far behind the others."
     yield "Old members that still run may serve clients without this server. Stop them first, for good."

@@ -14,7 +14,7 @@ from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer, ErrorResponse, problem_in
-from txraft.admin.problems import NoAnswer
+from txraft.admin.problems import NoAnswer, has_timed_out
 from txraft.errors import TxraftError
 
 EXIT_STATUSES = {"healthy": 0, "degraded": 1, "unavailable": 2}
@@ -67,8 +67,10 @@ class _MonitorScreen(Screen):
 
     def failed(self, error: TxraftError) -> None:
         self.say(str(error))
+        if has_timed_out(error):
+            self.say("The server took the connection, so it may be busy with a long command. Its log then names it.")
         # That advice is about a change.
-        if not isinstance(error, NoAnswer):
+        elif not isinstance(error, NoAnswer):
             self.say(problem_in(error).kind.advice)
 
 
