@@ -300,6 +300,23 @@ def test_a_request_pending_at_a_follower_is_found():
     requests.require_none("what a dead process was asked is never answered")
 
 
+def test_a_slow_command_excuses_a_pending_request_only_while_the_follower_waits_for_its_leader():
+    cluster, _, leader_id = running_cluster()
+    follower = cluster.node(next(server_id for server_id in cluster.ids if server_id != leader_id))
+    requests = OpenRequests(cluster)
+    requests.add(follower, ("read", "k1"))
+    for server_id in {*cluster.ids} - {follower.settings.server_id}:
+        cluster.pause(server_id)
+    follower.raft.was_busy(round(1 / follower.settings.tick_s))
+    for _ in range(75):
+        cluster.run(0.02)
+        requests.check()
+    with pytest.raises(InvariantBroken, match="still pending"):
+        for _ in range(50):
+            cluster.run(0.02)
+            requests.check()
+
+
 class _Confused:
     """A machine that returns the number of the previous command."""
 

@@ -105,4 +105,7 @@ def _idle_time(server: Server) -> _Time | None:
         return None
     if raft.role.name == "leader" or raft.applied_index < min(raft.commit_index, raft.log.durable_index):
         return None
+    if raft.patience.ticks:
+        # `forward_timeout` ends no request while the leader may be in a slow command.
+        return None
     return server.clock.timers, server.clock.seconds()
