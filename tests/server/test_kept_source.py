@@ -17,6 +17,7 @@ from tests.support.processes import free_ports, wait_until
 from tests.support.projects import Project, bank, in_asyncio, order_for, outcome, replayed
 from txraft.errors import ChildFailed
 from txraft.fingerprint import code_of
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.server.kept_source.process import interpreter
 from txraft.typed.model.stores import fingerprinted
 
@@ -83,7 +84,9 @@ async def test_a_child_replays_with_the_files_of_the_start(tmp_path, monkeypatch
 
 
 @in_asyncio
-async def test_a_copy_has_the_old_classes_and_replays_their_migration(project):
+async def test_a_copy_has_the_old_classes_and_replays_their_migration(project, monkeypatch):
+    # The server would soon drop the log of the migration, which the child needs.
+    monkeypatch.setattr(SnapshotKeeper, "keep_nothing_before", lambda keeper, index: None)
     old = project.load("bank:Bank", {"bank.py": bank()})
     method = """
     @migration
@@ -101,11 +104,12 @@ async def test_a_copy_has_the_old_classes_and_replays_their_migration(project):
     for path in (project.data_dir / "kept-source").iterdir():
         path.unlink()
     new = project.load("bank:Bank", files)
-    async with project.serving(new) as server:
+    async with project.serving(new, snapshot_keep=4) as server:
         assert server.node.kept_code.has(code_of(old).fingerprint)
         while await server.call(new.read) != 500:
             await asyncio.sleep(0.01)
         await server.call(new.add, 1)
+        await outcome(server.node.take_snapshot())
         project.write(dict.fromkeys(files))
         await replay_all(server, new, server.node._store.snapshots.kept()[-1])
 
