@@ -184,9 +184,10 @@ class TypedStateMachine(MachineExtras):
 
     def _require_sound(self) -> None:
         """
-        Refuse mistakes in a class that no release before 0.3 could serve, such as a timer that never fires.
+        Refuse a class with a mistake, such as a timer that never fires.
 
-        Other classes may have data already, so they get at most a warning.
+        This is only for classes that need release 0.3 or later. Any other class may have run with that mistake on an
+        earlier release, so it gets at most a warning.
 
         :raises TypeError: the class has such a mistake.
         """

@@ -45,7 +45,7 @@ NOTE_S = 0.5
 SILENCE_S = 3.0
 """A received note is valid for this long. This also limits how long commands wait for a member that has failed."""
 MAX_PAUSE_S = 60.0
-"""The longest pause between attempts. If a member drops out of one, the pause begins at 1 s and doubles."""
+"""If a member stops during a migration, the leader tries again after 1 s. That pause doubles, up to this limit."""
 MAX_LAG = 1000
 """A member with more unapplied entries than this isn't ready to migrate, since commands would wait for it."""
 MAX_FORKS = 3

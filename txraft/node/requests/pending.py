@@ -313,7 +313,7 @@ class Proposals:
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
     def expire(self, now: float) -> None:
-        """Fail the proposals in other servers' logs whose deadline has passed."""
+        """Fail each forwarded proposal that the leader has appended, but that wasn't applied by its deadline."""
         late = [appended for appended in self._appended if appended.deadline <= now and appended.deadline < inf]
         if late:
             self._appended = deque(appended for appended in self._appended if appended not in late)

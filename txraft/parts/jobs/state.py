@@ -103,7 +103,7 @@ FIRST_LEASE = timedelta(seconds=10)
 CANCELLED_SHARE = 8
 """A heap is rebuilt when more than one in this many of its jobs are cancelled."""
 SMALL_INDEX = 1000
-"""Up to this size, a rollback restores a dict's order even if nothing reads that order. See `Jobs.__remove`."""
+"""A rollback keeps the order of a dict with at most this many items, since that is cheap. See `Jobs.__remove`."""
 
 
 class Jobs(Machine, Generic[T]):

@@ -137,7 +137,8 @@ class Locks(Machine):
     _turns: dict[str, _Turn]
     # From revision 2 on:
     __since: dict[int, datetime]  # When each holder got its lock, by token.
-    # By name, in the order of the starts: the last run's claim, that run, and the claims of unfinished earlier ones.
+    # For each lock's name: the claim of its last run, that run, and the claims of earlier runs that are unfinished.
+    # The lock whose run began last is at the end.
     __runs: dict[str, tuple[str, Run, tuple[str, ...]]]
 
     @helper
