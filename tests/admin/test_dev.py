@@ -146,6 +146,15 @@ def test_a_port_in_use_is_one_line_and_nothing_is_written(tmp_path: pathlib.Path
 
 
 @pytest.mark.process
+def test_a_cluster_with_an_admin_token_is_seen_to_be_ready(tmp_path: pathlib.Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("a-secret-of-enough-characters")
+    token.chmod(0o600)
+    with started(command(free_base_port(), 1, "--set", f"admin_token_file={token}"), tmp_path):
+        wait_until(lambda: "n1  leader" in output(tmp_path), "the table is shown")
+
+
+@pytest.mark.process
 def test_a_failed_start_is_reported_with_exit_status_1(tmp_path: pathlib.Path) -> None:
     base_port = free_base_port()
     (tmp_path / "cluster" / "n1").mkdir(parents=True)

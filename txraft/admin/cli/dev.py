@@ -24,8 +24,10 @@ from twisted.python.failure import Failure
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client.asking import Answer, Asker
+from txraft.admin.private_files import read_token
 from txraft.config.keys import KEYS
 from txraft.config.plugins import find_state_machine
+from txraft.config.reading import load_config
 from txraft.config.sources import PREFIX, plain_name
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachinePlugin
@@ -134,7 +136,7 @@ def run(options: argparse.Namespace) -> int:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     use_monotonic_clock(reactor)
-    asker = Asker(make_http(reactor), reactor)
+    asker = Asker(make_http(reactor), reactor, _admin_token(servers[0], settings))
     advice = how_to_connect(options.machine, plugin, servers, tls_dir)
     afresh = f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(options.dir)}" if is_used else ""
     cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, settings, options.verbose)
@@ -146,6 +148,16 @@ def run(options: argparse.Namespace) -> int:
     # Python restores the default handler while it exits. A second Ctrl-C would then replace the exit status.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     return cluster.exit_status
+
+
+def _admin_token(server: Server, settings: Sequence[str]) -> str:
+    """Return the token that `--set admin_token_file=…` makes the servers ask for; empty if there is none."""
+    try:
+        path = load_config(server.config_path, settings, lambda value: None, {}).admin_token_file
+        return read_token(path).decode() if path else ""
+    except (ConfigError, ExceptionGroup):
+        # The servers won't start either, and say why.
+        return ""
 
 
 def _say(line: str) -> None:
