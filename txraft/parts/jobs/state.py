@@ -186,7 +186,7 @@ class Jobs(Machine, Generic[T]):
         # A copy, since the owner's command may pass a part of its state, and change that later.
         kept = payload if type(payload) in (str, int, bytes) else copy.deepcopy(payload)
         job = _Job(kept, queue, key, attempts, backoff, self.elapsed + delay, 0)
-        vars(self)["_last_id"] += 1
+        vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
