@@ -142,7 +142,7 @@ class Machine:
         """
         The time of the command, in UTC. It is the same on every server, and never decreases.
 
-        In a query, it is the time of the last log entry that this server has applied. In a test, you can set it.
+        In a query, it is the time of the last command, or of a later log entry. In a test, you can set it.
         """
         return EPOCH + MS * self._position[1]
 
