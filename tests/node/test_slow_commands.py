@@ -173,3 +173,32 @@ def test_a_follower_with_a_backlog_of_slow_commands_votes_when_its_leader_dies()
     cluster.crash(leader_id)
     assert cluster.run_until(lambda: cluster.leader_count == 2, 3)
     assert cluster.node(behind_id).raft.applied_index < 100
+
+
+def test_a_restarted_follower_makes_the_leaders_reads_wait_for_all_that_it_may_have_shared():
+    cluster, leader_id, followers = led()
+    propose(cluster, leader_id, b"quick")
+    cluster.run(0.5)
+    leader = cluster.node(leader_id).raft
+    assert leader.leader().reads.min_index < leader.log.last_index
+    last_index = leader.log.last_index
+    cluster.crash(followers[0])
+    cluster.start(followers[0])
+    assert cluster.run_until(lambda: leader.leader().reads.min_index == last_index, 2)
+
+
+def test_followers_share_nothing_under_a_leader_of_an_earlier_release():
+    """Its reads wouldn't wait for what they have applied."""
+    cluster = Cluster(seed=1)
+    cluster.servers["s1"].is_old = True
+    cluster.start()
+    if (first := cluster.elect()) is not cluster.node("s1"):
+        cluster.run(1)
+        first.transfer_leadership("s1")
+    cluster.run(1)
+    assert cluster.leader() is cluster.node("s1")
+    slow_down(cluster, s1=0.14, s2=0.14, s3=0.14)
+    propose(cluster, "s1", SLOW)
+    cluster.run(0.135)
+    followers = [cluster.node(server_id).raft for server_id in ("s2", "s3")]
+    assert [(raft.shared_index, raft.log.last_index - raft.commit_index) for raft in followers] == [(0, 1), (0, 1)]
