@@ -20,7 +20,7 @@ SCRAPE_S = 5.0
 
 WITHOUT = """
 import txraft.util.histogram, txraft.monitoring.monitor, txraft.storage.files
-from txraft.node.diagnosis.meters import Meters
+from txraft.node.meters import Meters
 txraft.monitoring.monitor.Monitor.startService = lambda self: None
 txraft.util.histogram.Histogram.add = lambda self, seconds, count=1: None
 Meters.__init__ = lambda self, *_, init=Meters.__init__: init(self)

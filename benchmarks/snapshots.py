@@ -24,8 +24,8 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.interfaces import SnapshotWay
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
+from txraft.node.forking import Forker
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.forking import Forker
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State, prepare
 from txraft.seams import Snapshot

@@ -1,7 +1,7 @@
 """
 Writes the reference of raftctl from its parsers, and that of raft.conf from its keys: `python docs/generate.py`.
 
-The pages are committed, so that they can be read without the website. tests/test_docs.py fails if one is stale.
+The pages are committed, so that they can be read without the website. tests/project/test_docs.py fails if one is stale.
 """
 
 from __future__ import annotations

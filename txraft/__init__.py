@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from txraft.compat.moved import Finder
 
 if TYPE_CHECKING:
-    from txraft.server.embedding import AsyncServer, RaftService, serve
+    from txraft.server.embedded.embedding import AsyncServer, RaftService, serve
     from txraft.typed.backups import load_backup
     from txraft.typed.model.machine import Machine, before_sending, command, helper, on_leader, query
     from txraft.typed.versions.migration import migration
@@ -29,9 +29,9 @@ __all__ = [
 ]
 
 _MODULES = {
-    "AsyncServer": "txraft.server.embedding",
+    "AsyncServer": "txraft.server.embedded.embedding",
     "Machine": "txraft.typed.model.machine",
-    "RaftService": "txraft.server.embedding",
+    "RaftService": "txraft.server.embedded.embedding",
     "before_sending": "txraft.typed.model.machine",
     "command": "txraft.typed.model.machine",
     "helper": "txraft.typed.model.machine",
@@ -39,7 +39,7 @@ _MODULES = {
     "migration": "txraft.typed.versions.migration",
     "on_leader": "txraft.typed.model.machine",
     "query": "txraft.typed.model.machine",
-    "serve": "txraft.server.embedding",
+    "serve": "txraft.server.embedded.embedding",
 }
 """The modules of the public names. They are imported when they are needed, because every twistd command imports us."""
 

@@ -14,7 +14,7 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from tests.support.admin_stub import Reply, SimulatedServers, StubServers, refusal
-from txraft.admin.cli import tables
+from txraft.admin import tables
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Asker, ErrorResponse
 from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable

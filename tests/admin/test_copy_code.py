@@ -7,7 +7,7 @@ import pytest
 from tests.support.projects import Project, bank
 from tests.support.typed_log import Log
 from txraft.admin.cli.raftctl import main
-from txraft.fingerprint import code_of, fingerprint_of
+from txraft.user_code.fingerprint import code_of, fingerprint_of
 
 
 @pytest.fixture

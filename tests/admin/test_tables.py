@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from txraft.admin.cli import tables
+from txraft.admin import tables
 from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
 from txraft.testing.world.cluster import Cluster

@@ -19,13 +19,13 @@ from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
 from txraft.client.driver import result_of
 from txraft.parts import Database, Jobs
-from txraft.server.direct import OwnPort
+from txraft.server.embedded.direct import OwnPort
 from txraft.testing.checks import store_truth
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 
 LAYERS = {
-    "client": ("txraft.client", "txraft.server.direct", "inspect"),
+    "client": ("txraft.client", "txraft.server.embedded.direct", "inspect"),
     "port": ("txraft.typed.port", "txraft.frontend", "txraft.typed.calls.wire"),
     "machine": ("txraft.typed", "txraft.sessions", "txraft.parts", "copy"),
 }

@@ -9,7 +9,7 @@ from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
 from txraft.errors import CommandTooLarge, NotAllowed
-from txraft.server.direct import OwnPort
+from txraft.server.embedded.direct import OwnPort
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 

@@ -15,7 +15,7 @@ from txraft import Machine, query
 from txraft.client import AsyncClient, DeferredClient, connect, watch
 from txraft.client.driver import GROUP_CALLS
 from txraft.errors import Stopped, Unavailable
-from txraft.server.embedding import RaftService, serve
+from txraft.server.embedded.embedding import RaftService, serve
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import Forget, Hello, Open, Opened, Reader, Request, Result, Watch, Welcome, digest, encode
 

@@ -29,7 +29,7 @@ from txraft.frontend import Host
 from txraft.frontend.connection import UNREAD_S
 from txraft.frontend.logins import Logins
 from txraft.node import Session
-from txraft.node.diagnosis.meters import Meters
+from txraft.node.meters import Meters
 from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
 from txraft.typed import port
 from txraft.typed.calls.wire import (

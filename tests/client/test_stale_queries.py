@@ -16,7 +16,7 @@ from txraft.client.driver import result_of
 from txraft.client.stale_queries import max_age_ms
 from txraft.config.plugins import id_of
 from txraft.errors import NotAllowed, Unavailable
-from txraft.server.own_reads import OwnReads
+from txraft.server.embedded.own_reads import OwnReads
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.testing import InMemory

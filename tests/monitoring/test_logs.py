@@ -8,7 +8,7 @@ import json
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.server import logs
+from txraft.server.process import logs
 
 
 def test_each_event_is_one_line_of_json_whatever_its_text():

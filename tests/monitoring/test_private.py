@@ -11,7 +11,7 @@ from txraft.errors import StorageError, WrongVersion
 from txraft.frontend import Host, Reason
 from txraft.monitoring import reports
 from txraft.monitoring.monitor import Monitor
-from txraft.node.diagnosis.reason import HIDDEN
+from txraft.node.reason import HIDDEN
 from txraft.testing.world.cluster import Cluster
 
 SECRET = "cleopatra"

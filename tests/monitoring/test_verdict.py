@@ -11,8 +11,8 @@ from txraft.core.errors import TwoHistories
 from txraft.monitoring import reports
 from txraft.monitoring.reports import ServerReport
 from txraft.monitoring.verdict import rough
-from txraft.node.diagnosis.reason import Reason
 from txraft.node.diagnosis.status import Inspector
+from txraft.node.reason import Reason
 
 
 def codes(verdict):

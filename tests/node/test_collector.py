@@ -11,8 +11,8 @@ import pytest
 from twisted.internet.defer import fail, succeed
 
 from txraft.errors import ChildFailed
-from txraft.node import collector as module
-from txraft.node.collector import FEW_BLOCKS, FREEZE_S, LOOK_S, PERIOD_MS, Collector, Usage
+from txraft.server import collector as module
+from txraft.server.collector import FEW_BLOCKS, FREEZE_S, LOOK_S, PERIOD_MS, Collector, Usage
 from txraft.testing.world.cluster import Cluster
 
 PERIOD_S = PERIOD_MS / 1000

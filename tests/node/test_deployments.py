@@ -8,9 +8,9 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, guarded, renamed
 from txraft.core.change import Change
 from txraft.errors import ChangeRefused, CheckRefused, SnapshotRefused, WrongVersion
-from txraft.fingerprint import code_of
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world import server as simulated
+from txraft.user_code.fingerprint import code_of
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
 

@@ -5,9 +5,9 @@ import pytest
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import derived, listing, unguarded
-from txraft.fingerprint import code_of
-from txraft.node.peer_versions import Upgrades
+from txraft.node.upgrades import Upgrades
 from txraft.testing.world import server as simulated
+from txraft.user_code.fingerprint import code_of
 
 
 @pytest.fixture(autouse=True)

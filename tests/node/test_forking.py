@@ -22,7 +22,7 @@ from zope.interface.verify import verifyObject
 
 from tests.support.processes import children
 from txraft.errors import ChildFailed
-from txraft.node.snapshots.forking import Forker, IForker, has_children
+from txraft.node.forking import Forker, IForker, has_children
 
 reactor: Any = installed_reactor
 

@@ -7,11 +7,11 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
 from txraft.errors import WrongVersion
-from txraft.fingerprint import code_of
 from txraft.monitoring.health import Health
 from txraft.node.deployments import rules
 from txraft.node.state import Unconfirmed
 from txraft.testing.world import server as simulated
+from txraft.user_code.fingerprint import code_of
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
 NEWER = {"rates": "2.0"}

@@ -22,8 +22,8 @@ from tests.support.storage_cases import run
 from txraft.interfaces import Snapshot, SnapshotWay
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
+from txraft.node.forking import Forker
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.forking import Forker
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State, prepare
 from txraft.sessions.table import Opening

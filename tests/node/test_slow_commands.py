@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.node.state import Applier
+from txraft.node.applier import Applier
 from txraft.testing.world.cluster import Cluster
 
 SLOW = b"slow"

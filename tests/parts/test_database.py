@@ -23,7 +23,6 @@ from tests.support.stored import Order, Shop
 from tests.support.typed_log import Log
 from txraft import Machine, command, on_leader, query
 from txraft.errors import ConfigError, DatabaseFailed, Stopped
-from txraft.fingerprint import code_of
 from txraft.parts import ConstraintError, Database, DatabaseError, InvalidStatement, Jobs, Locks, on_failed
 from txraft.parts.database import operators, pages, store
 from txraft.testing import pass_time
@@ -31,6 +30,7 @@ from txraft.typed.calls.methods import encode_call, wrap
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.user_code.fingerprint import code_of
 
 LAST = 2**63 - 1
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"

@@ -20,8 +20,8 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.core.log import EntryKind
 from txraft.errors import ChildFailed, DatabaseFailed
+from txraft.node import forking
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots import forking
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State
 from txraft.parts import Database, Locks

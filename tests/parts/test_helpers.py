@@ -27,7 +27,7 @@ from txraft.errors import Unavailable
 from txraft.parts import Claimed, JobLost, Jobs, LockLost, Locks, LockTimeout, QueueFull, Schedule, leases
 from txraft.parts.jobs import state, working
 from txraft.parts.locks import holding
-from txraft.server.embedding import LoopReactor
+from txraft.server.embedded.embedding import LoopReactor
 from txraft.typed import port
 
 SHORT = seconds(1)

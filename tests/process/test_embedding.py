@@ -29,7 +29,7 @@ from txraft import Machine, query
 from txraft import command as machine_command
 from txraft.client import AsyncClient
 from txraft.errors import CannotStart, OutcomeUnknown, Stopped, StorageError, Unavailable
-from txraft.server.embedding import LoopReactor, RaftService
+from txraft.server.embedded.embedding import LoopReactor, RaftService
 
 pytestmark = pytest.mark.process
 
@@ -162,7 +162,7 @@ def test_the_other_servers_answer_the_pending_calls_of_a_failed_server(tmp_path:
             servers.remove(leader)
             assert await servers[0].call(Bank.balance, "ann") == 50
             # Now no server is left to answer.
-            monkeypatch.setattr("txraft.server.embedding.FAILOVER_S", 0.05)
+            monkeypatch.setattr("txraft.server.embedded.embedding.FAILOVER_S", 0.05)
             servers[1].node.fail_with(StorageError("the disk is gone"))
             unanswered = asyncio.create_task(servers[0].call(Bank.deposit, "ann", 1))
             await asyncio.sleep(0)

@@ -21,7 +21,8 @@ import itertools, multiprocessing, os, pathlib, re, sqlite3, time
 from datetime import timedelta
 import txraft
 from txraft.admin.cli import failing
-from txraft.server import hangs, signals
+from txraft.server.process import hangs
+from txraft.server.process import signals
 
 hangs.LOOK_S, hangs.SLOW_S, hangs.WARN_S, hangs.STOP_S = 0.05, 0.2, 0.5, 0.5
 signals.YIELD_S, signals.DUMP_S, failing.NAMED_PATIENCE_S = 0.1, 1.0, 0.5

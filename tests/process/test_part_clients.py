@@ -18,7 +18,7 @@ from tests.support.parts import Full, Mail, Queue, Shop
 from tests.support.processes import free_ports
 from txraft.client import AsyncClient, DeferredClient, Remote, connect, watch
 from txraft.errors import NotAllowed, Unavailable
-from txraft.server.embedding import LoopReactor, RaftService
+from txraft.server.embedded.embedding import LoopReactor, RaftService
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import User, UserChange
 

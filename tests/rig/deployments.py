@@ -24,8 +24,8 @@ import pytest
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, unguarded
 from txraft.errors import WrongVersion
-from txraft.fingerprint import code_of
 from txraft.testing.world import server as simulated
+from txraft.user_code.fingerprint import code_of
 
 CHANGES = {"fix": (first, capped), "addition": (listing, unguarded)}
 SETTLE_S, COMPARED_S, ANSWER_S = 0.9, 2.5, 5.0

@@ -14,7 +14,6 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.projects import bank, in_asyncio, outcome
 from txraft.errors import CannotStart, ChildFailed, NoSpace
-from txraft.fingerprint import code_of
 from txraft.server.kept_source import copies
 from txraft.server.kept_source.child import _Child
 from txraft.server.kept_source.collecting import collect
@@ -22,6 +21,7 @@ from txraft.server.kept_source.late_imports import LateImports
 from txraft.server.kept_source.shadowing import Shadow
 from txraft.storage.files import FileSystem, Syncs
 from txraft.typed.plugin import TypedPlugin
+from txraft.user_code.fingerprint import code_of
 
 LATE = bank("import rules\nself.total += rules.fee()")
 

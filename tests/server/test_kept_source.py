@@ -16,10 +16,10 @@ from twisted.internet.defer import CancelledError
 from tests.support.processes import free_ports, wait_until
 from tests.support.projects import Project, bank, in_asyncio, order_for, outcome, replayed
 from txraft.errors import ChildFailed
-from txraft.fingerprint import code_of
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.server.kept_source.process import interpreter
 from txraft.typed.model.stores import fingerprinted
+from txraft.user_code.fingerprint import code_of
 
 pytestmark = pytest.mark.process
 

@@ -9,7 +9,7 @@ import sys
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import capturedLogs
 
-from txraft.server.loop_reactor import LoopReactor
+from txraft.server.embedded.loop_reactor import LoopReactor
 
 
 def with_reactor(test):

@@ -19,7 +19,7 @@ from txraft.kv.server.connection import Context
 from txraft.kv.server.service import listen
 from txraft.kv.store.commands import Limits
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.diagnosis.meters import Meters
+from txraft.node.meters import Meters
 from txraft.sessions.table import SessionTable
 
 

@@ -15,7 +15,6 @@ from tests.support.tills import first
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.errors import ChildFailed, WrongVersion
-from txraft.fingerprint import code_of
 from txraft.interfaces import SnapshotWay
 from txraft.node.deployments import kept_code
 from txraft.node.deployments.kept_code import IKeptCode
@@ -23,6 +22,7 @@ from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.user_code.fingerprint import code_of
 
 SELL = first.Till.sell
 WAY = SnapshotWay.INLINE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.core.errors import InvariantBroken
-from txraft.node.identity import Belonging
+from txraft.node.belonging import Belonging
 from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 

@@ -7,7 +7,7 @@ from twisted.application.service import ServiceMaker
 
 
 class Raftcore(ServiceMaker):
-    """Ignores SIGHUP and SIGUSR1, which would end the process, until `txraft.server.signals` handles them."""
+    """Ignores SIGHUP and SIGUSR1, which would end the process, until `txraft.server.process.signals` handles them."""
 
     @property
     def options(self) -> Any:

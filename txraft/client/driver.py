@@ -38,7 +38,7 @@ class Timer(Protocol):
 
 
 class OwnReads(Protocol):
-    """The stale queries of an embedded server. `txraft.server.own_reads` describes the members."""
+    """The stale queries of an embedded server. `txraft.server.embedded.own_reads` describes the members."""
 
     @property
     def must_yield(self) -> bool: ...

@@ -9,7 +9,16 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _MOVES = {
-    ("txraft", "txraft.server"): "tap embedding signals",
+    ("txraft", "txraft.server"): "tap embedding>embedded.embedding signals>process.signals",
+    ("txraft", "txraft"): "unfinished>machine_extras",
+    ("txraft", "txraft.user_code"): "fingerprint libraries",
+    ("txraft.server", "txraft.server.embedded"): "embedding direct own_reads loop_reactor processes stdlib_log",
+    ("txraft.server", "txraft.server.process"): "signals hangs logs supervision",
+    ("txraft.node", "txraft.server"): "collector",
+    ("txraft.node.diagnosis", "txraft.node"): "meters reason",
+    ("txraft.node.snapshots", "txraft.node"): "forking",
+    ("txraft.node.deployments", "txraft.node.deployments"): "rollout>deployments",
+    ("txraft.admin.cli", "txraft.admin"): "tables",
     ("txraft", "txraft.net"): "open_files",
     ("txraft.server", "txraft.net"): "open_files",
     ("txraft", "txraft.sessions"): "results users passwords",
@@ -17,14 +26,14 @@ _MOVES = {
     ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): (
-        "raft_node>node upgrades>peer_versions timer>machine_timers peer_disks>identity slow_leader>leadership "
-        "rebirth>token_floor"
+        "raft_node>node peer_versions>upgrades timer>machine_timers peer_disks>belonging slow_leader>leadership "
+        "identity>belonging rebirth>token_floor"
     ),
     ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
-    ("txraft.node", "txraft.node.snapshots"): "forking snapshot_taking>taking snapshot_transfer>transfer",
+    ("txraft.node", "txraft.node.snapshots"): "snapshot_taking>taking snapshot_transfer>transfer",
     ("txraft.node", "txraft.node.replicas"): "comparison_status>status digests rebuilding",
     ("txraft.node", "txraft.node.diagnosis"): (
-        "disk_room>disk_space log_lines memory meters reason replay_watch status why timing>why"
+        "disk_room>disk_space log_lines memory replay_watch status why timing>why"
     ),
     ("txraft.client", "txraft.typed.calls"): "wire",
     ("txraft.typed", "txraft.typed"): "invented>random_calls",

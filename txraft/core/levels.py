@@ -2,7 +2,7 @@
 Feature levels: which entries, fields and formats a release of txraft understands.
 
 A cluster is upgraded server by server. So whatever a release adds to the log, to snapshots or to messages begins only
-when all members have its level. Each server states its level in the handshake. `txraft.node.peer_versions` has the
+when all members have its level. Each server states its level in the handshake. `txraft.node.upgrades` has the
 rule.
 """
 

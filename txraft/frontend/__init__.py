@@ -14,7 +14,7 @@ from txraft.frontend.lines import LineConnection
 from txraft.frontend.logins import Logins
 from txraft.frontend.plugin import Plugin
 from txraft.node import NodeStatus, Session
-from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
+from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.sessions.users import ANYBODY, User
 
 __all__ = [

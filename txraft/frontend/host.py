@@ -18,7 +18,7 @@ from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node import NodeStatus, RaftNode
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
-from txraft.node.diagnosis.reason import Check, Reason
+from txraft.node.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
 
 _DEFAULT_LIMITS = ConnectionLimits()

@@ -12,7 +12,7 @@ from txraft.frontend.connection import VANISHED_S, ConnectionFactory
 from txraft.net.listening import ReservedPort
 from txraft.net.open_files import Peers
 from txraft.net.tcp import listen_now
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.reason import Reason
 
 
 class Port(ReservedPort):

@@ -12,9 +12,9 @@ from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
-from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
 from txraft.node.diagnosis.status import LINKED, VOTING, MachineStatus
 from txraft.node.diagnosis.why import silent_voters
+from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.seams import LinkDiagnosis, LinkState
 
 FRESH_S = 3.0

@@ -23,7 +23,7 @@ from txraft.monitoring.health import Health
 from txraft.monitoring.timers import failing_timers
 from txraft.monitoring.verdict import STATES
 from txraft.node import NodeStatus
-from txraft.node.diagnosis.meters import Meters
+from txraft.node.meters import Meters
 from txraft.node.replicas.status import DIFFERS, EQUAL, NOT_CHECKED
 from txraft.util.histogram import BOUNDS_S, Histogram
 

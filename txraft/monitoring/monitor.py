@@ -14,8 +14,8 @@ from twisted.logger import Logger, LogLevel
 from txraft.monitoring import reports
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE, Verdict
-from txraft.node.diagnosis.reason import private_in_failure
 from txraft.node.diagnosis.status import VOTING
+from txraft.node.reason import private_in_failure
 from txraft.seams import USUAL_ABSENCE_S
 from txraft.util.clock import Periodic
 

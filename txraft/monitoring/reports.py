@@ -15,7 +15,7 @@ import attrs
 import msgspec
 
 from txraft.compat.sentences import private_in_absence, private_in_finding
-from txraft.node.diagnosis.reason import Reason, hide, private_span
+from txraft.node.reason import Reason, hide, private_span
 
 MAX_REPORT_BYTES = 1 << 18
 MAX_SENTENCE = 1000

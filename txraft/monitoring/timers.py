@@ -10,7 +10,7 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.reason import Reason
 
 
 def failing_timers(node: RaftNode) -> dict[str, str]:

@@ -13,8 +13,8 @@ import attrs
 
 from txraft.core.membership import Membership
 from txraft.monitoring.reports import Absence, ServerReport
-from txraft.node.diagnosis.reason import Reason
 from txraft.node.diagnosis.why import count_down, outlook, spare_voters
+from txraft.node.reason import Reason
 
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 

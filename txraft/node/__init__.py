@@ -4,7 +4,7 @@ One server of a cluster, to embed in a program.
 `RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
 results.
 
-Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `identity` says
+Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `belonging` says
 which cluster this server belongs to. The packages below this one have the rest.
 
 A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
@@ -16,9 +16,9 @@ calls, messages and syncs.
 - A single request goes from its port to the node and back without a Deferred (`RaftNode.submit`).
 - A follower acknowledges entries before it applies them. A server without other work waits up to 1 ms for its disk
   within the flush, if the last write was that quick. An embedded server never waits, since the loop isn't its own.
+- The hot path counts batches, in plain integers (`meters`). `prometheus_client` sees these numbers only at a scrape.
 - Work is sliced by time. The speed of the last call of `apply` gives the size of the next one, and an `ISlicedMachine`
   stops by itself.
-- Old objects are frozen, so that Python's garbage collector doesn't pause a server with a large state (`collector`).
 - A pause of the process counts as three ticks at most. Between these ticks, the server reads the messages that have
   arrived, so it doesn't mistake its own pause for a silent leader.
 """
@@ -27,12 +27,12 @@ from txraft.core.change import Change
 from txraft.core.membership import Membership
 from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 from txraft.node.dry_run import ChangePlan, Constitution
+from txraft.node.forking import IForker
 from txraft.node.local_server import Phase
 from txraft.node.node import RaftNode
 from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.requests.session import Session
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotsStatus
 from txraft.node.snapshots.taking import TakingStatus
 from txraft.node.snapshots.transfer import TransferStatus

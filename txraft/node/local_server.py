@@ -42,7 +42,7 @@ class LocalServer:
     :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
-    :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.peer_versions`.
+    :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     """
 
     def __init__(

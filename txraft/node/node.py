@@ -47,27 +47,27 @@ from txraft.errors import (
     ProtocolError,
     Refusal,
 )
-from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
+from txraft.node.applier import Applier
+from txraft.node.belonging import Belonging, PeerDisks
+from txraft.node.deployments.deployments import Deployments
 from txraft.node.deployments.kept_code import IKeptCode
 from txraft.node.deployments.migrations import Migrations
 from txraft.node.deployments.replays import Replays
-from txraft.node.deployments.rollout import Deployments
 from txraft.node.deployments.stopping import Stopping
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.diagnosis.log_lines import LogLines
-from txraft.node.diagnosis.meters import Meters
-from txraft.node.diagnosis.reason import Check, Reason
 from txraft.node.diagnosis.status import Inspector, NodeStatus
 from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
-from txraft.node.identity import Belonging, PeerDisks
+from txraft.node.forking import IForker
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
-from txraft.node.peer_versions import Upgrades
+from txraft.node.meters import Meters
+from txraft.node.reason import Check, Reason
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
@@ -79,13 +79,14 @@ from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
-from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
 from txraft.node.startup import raft_from_disk, without_stored_wish
-from txraft.node.state import Applier, State
+from txraft.node.state import State
+from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
+from txraft.user_code.fingerprint import code_of
 from txraft.util.clock import use_monotonic_clock
 
 LONE_ENTRIES = 4

@@ -1,8 +1,7 @@
 """
 Applies committed entries to the user's state machine and to the client sessions, and restores both.
 
-Committed entries are applied in slices of time, so that heartbeats are never late because of a slow state machine. A
-snapshot from disk becomes the state in small steps, for the same reason.
+A snapshot from disk becomes the state in small steps, so that heartbeats are never late because of a large state.
 """
 
 from __future__ import annotations
@@ -15,12 +14,9 @@ from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, inlineCallbacks
-from twisted.internet.interfaces import IReactorTime
 
 from txraft.core.log import EntryKind, EntryRun
-from txraft.core.raft import Raft
 from txraft.errors import DatabaseFailed, FatalError, MachineError, WrongVersion
-from txraft.fingerprint import Code
 from txraft.interfaces import (
     IPreparedRestore,
     IProposingMachine,
@@ -30,19 +26,12 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.machine_extras import extras_of
-from txraft.node.diagnosis.replay_watch import ReplayWatch
-from txraft.node.requests.pending import Proposals
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Point
 from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
-
-MAX_CHUNK = 4096
-"""The most commands that the state machine gets in one call. A slow machine gets fewer."""
-
-FIRST_CHUNK = 16
-"""The size of the first call, when nothing is known of the machine's speed. A chunk grows by this factor at most."""
+from txraft.user_code.fingerprint import Code
 
 UNKNOWN_CODE = "0" * 12
 """The fingerprint of a machine without source."""
@@ -360,112 +349,6 @@ def _entries(first_index: int, commands: Sequence[bytes]) -> str:
     """Return the name of these entries, for an error."""
     count = len(commands)
     return f"entry {first_index}" if count == 1 else f"entries {first_index} to {first_index + count - 1}"
-
-
-class Applier:
-    """
-    Gives committed entries to the state, and the results to the proposals that wait for them.
-
-    It measures how fast entries are applied, to know how many fit into one slice of time.
-
-    :ivar is_paused: whether the slice of this turn is over.
-    :ivar watch: records which entries are being replayed after a start, in case one of them kills the process. None:
-        there is no replay, or it is over.
-    """
-
-    def __init__(
-        self,
-        state: State,
-        proposals: Proposals,
-        clock: IReactorTime,
-        slice_s: float,
-        on_applied: Callable[[Raft, EntryRun], bool | None] = lambda raft, run: None,
-    ) -> None:
-        """
-        :param slice_s: about how long a slice may take, in seconds.
-        :param on_applied: called after each run, before its results go out. Returns whether to stop at that run.
-        """
-        self._on_applied = on_applied
-        self._state = state
-        self._proposals = proposals
-        self._clock = clock
-        self._slice_s = slice_s
-        self._chunk = FIRST_CHUNK
-        self.is_paused = False
-        self.command_count = 0
-        """How many commands were applied since `take_measurements`."""
-        self._busy_s = 0.0
-        self.watch: ReplayWatch | None = None
-
-    def take_measurements(self) -> tuple[int, float]:
-        """Return `command_count` and the seconds that these commands took, and begin to count anew."""
-        measured, self.command_count, self._busy_s = (self.command_count, self._busy_s), 0, 0.0
-        return measured
-
-    def apply_until(self, raft: Raft, index: int, deadline: float) -> None:
-        """
-        Apply entries up to `index`, and stop at `deadline`, but apply at least one run.
-
-        After a call that has reached its deadline, do nothing until the next turn. A turn may have several flushes.
-
-        :param deadline: in seconds of the clock.
-        :raises FatalError: see `State.apply`.
-        """
-        seconds_now = self._clock.seconds
-
-        def is_late() -> bool:
-            return seconds_now() >= deadline
-
-        while raft.applied_index < index and not self.is_paused:
-            stop_index = min(index, raft.applied_index + self._chunk) + 1
-            if self.watch is not None:
-                stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)
-            for run in raft.log.runs(raft.applied_index + 1, stop_index):
-                began = self._clock.seconds()
-                results = self._apply(run, is_late)
-                is_cut = 0 < len(results) < len(run.commands)
-                if is_cut:
-                    run = run.before(run.first_index + len(results))
-                if results and run.kind is not EntryKind.CHECK:
-                    seconds = self._clock.seconds() - began
-                    self._adapt(len(results), seconds)
-                    self._proposals.meters.applying.add(seconds)
-                raft.applied(run.last_index)
-                must_stop = self._on_applied(raft, run)
-                # Call this even without results: another leader's entry may have replaced one that a proposal waits
-                # for.
-                self._proposals.answer(run, results)
-                if is_cut or must_stop or is_late():
-                    self.is_paused = True
-                    self._clock.callLater(0, self._resume)
-                    return
-
-    def _resume(self) -> None:
-        self.is_paused = False
-
-    def _apply(self, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
-        watch = self.watch
-        if watch is None:
-            return self._state.apply(run, is_late)
-        watch.begin(run.first_index, run.last_index)
-        try:
-            results = self._state.apply(run, is_late)
-        except (WrongVersion, DatabaseFailed):
-            # The class or the disk is to blame, and not the entry.
-            watch.close()
-            raise
-        watch.end()
-        if run.last_index >= watch.last_index:
-            watch.close()
-            self.watch = None
-        return results
-
-    def _adapt(self, count: int, seconds: float) -> None:
-        """Count a run. Choose the next chunk so that it takes half a slice, if it is as fast as this run."""
-        self.command_count += count
-        self._busy_s += seconds
-        fitting = int(count * self._slice_s / 2 / seconds) if seconds > 0 else MAX_CHUNK
-        self._chunk = max(1, min(fitting, self._chunk * FIRST_CHUNK, MAX_CHUNK))
 
 
 # -- restoring from a snapshot

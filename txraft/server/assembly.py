@@ -27,7 +27,6 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
 from txraft.errors import CannotStart, ConfigError
-from txraft.fingerprint import code_of
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.machine_extras import extras_of
@@ -40,11 +39,11 @@ from txraft.net.open_files import Peers
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.node import RaftNode
-from txraft.node.collector import COUNTING_S, Collector
-from txraft.node.diagnosis.reason import Reason
-from txraft.node.identity import restored_alone
+from txraft.node.belonging import restored_alone
+from txraft.node.forking import Forker
+from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.forking import Forker
+from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
@@ -58,6 +57,7 @@ from txraft.server.service import (
     Part,
 )
 from txraft.storage.writer import WriterThread
+from txraft.user_code.fingerprint import code_of
 
 if TYPE_CHECKING:
     from txraft.admin.http.service import AdminService

@@ -7,7 +7,6 @@ from typing import Any
 
 from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
-from txraft.fingerprint import Code, code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.deployments.texts import changes
 from txraft.server.plan import Plan
@@ -19,6 +18,7 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import active_version, require_fit
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
+from txraft.user_code.fingerprint import Code, code_of
 
 _MAX_PROBLEMS = 5
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from txraft.admin.connections import PortService
 from txraft.net.open_files import Peers, open_files_limit, would_accept
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.reason import Reason
 from txraft.util.refusals import Refusals
 
 

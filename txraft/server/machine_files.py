@@ -17,8 +17,8 @@ from zope.interface import implementer
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
-from txraft.node.diagnosis.reason import Reason
-from txraft.node.snapshots.forking import Forker, IForker, Job
+from txraft.node.forking import Forker, IForker, Job
+from txraft.node.reason import Reason
 from txraft.util.clock import Periodic
 
 if TYPE_CHECKING:

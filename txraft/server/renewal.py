@@ -29,7 +29,7 @@ class Renewal(Periodic):
     """
     Checks the files regularly. While new files can't be used, the old ones stay active.
 
-    :param effects: for each key, the function that activates its value. See `txraft.server.signals.Reload`.
+    :param effects: for each key, the function that activates its value. See `txraft.server.process.signals.Reload`.
     :ivar effects: these functions, wrapped for `Reload`. If a reload changes a path, this service watches the new path.
     """
 

@@ -27,9 +27,9 @@ from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
-from txraft.server.hangs import HangWatch
-from txraft.server.signals import StopSignals
-from txraft.server.supervision import notify
+from txraft.server.process.hangs import HangWatch
+from txraft.server.process.signals import StopSignals
+from txraft.server.process.supervision import notify
 from txraft.util.clock import Periodic
 
 log = Logger()

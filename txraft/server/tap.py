@@ -34,9 +34,10 @@ from txraft.config.reference import render_reference
 from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
-from txraft.server import late_addresses, logs
-from txraft.server.signals import Reload, handle_signals, open_log
-from txraft.server.supervision import remove_stale_pid_file
+from txraft.server import late_addresses
+from txraft.server.process import logs
+from txraft.server.process.signals import Reload, handle_signals, open_log
+from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.storage.writer import MAX_WAIT_S
 from txraft.util.streams import open_closed_streams
 

@@ -29,7 +29,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
-from txraft.machine_extras import MachineExtras
+from txraft.machine_extras import MachineExtras, Unfinished
 from txraft.typed.calls.methods import (
     STOPPING,
     TAG,
@@ -78,7 +78,6 @@ from txraft.typed.versions.migration_entries import Switches, Switching, changes
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades
 from txraft.typed.versions.token_floor import Floor, has_counters
-from txraft.unfinished import Unfinished
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
@@ -319,7 +318,7 @@ class TypedStateMachine(MachineExtras):
         return unfinished
 
     def finish_query(self, request: bytes, limit_s: float) -> bytes:
-        """See `txraft.unfinished.Finisher`."""
+        """See `txraft.machine_extras.Finisher`."""
         with self.transactions.store.patient(limit_s) if self.transactions else contextlib.nullcontext():
             outcome = self.query(request)
         if isinstance(outcome, Unfinished):
@@ -331,7 +330,7 @@ class TypedStateMachine(MachineExtras):
         return outcome
 
     def query_ended(self, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
-        """See `txraft.unfinished.Finisher`."""
+        """See `txraft.machine_extras.Finisher`."""
         outcome = encode_error(answer) if isinstance(answer, Exception) else answer
         if (count := self._count_of(request)) is not None:
             count.errors += outcome[:1] != b"="

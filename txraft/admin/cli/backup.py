@@ -17,7 +17,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server

@@ -20,16 +20,16 @@ from typing import Any
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.config.plugins import find_state_machine
 from txraft.errors import TxraftError
-from txraft.fingerprint import SUBMODULE, Code, Module, code_of, parse, read_module, with_packages
-from txraft.libraries import directory_of, locate
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import version_of
+from txraft.user_code.fingerprint import SUBMODULE, Code, Module, code_of, parse, read_module, with_packages
+from txraft.user_code.libraries import directory_of, locate
 
 _VERIFY = """\
 import sys
 name, attribute, *sys.path[:] = sys.argv[1:]
 import importlib, operator
-from txraft.fingerprint import code_of
+from txraft.user_code.fingerprint import code_of
 print("\\n" + code_of(operator.attrgetter(attribute)(importlib.import_module(name))).fingerprint)
 """
 

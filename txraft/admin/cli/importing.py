@@ -12,7 +12,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
 from txraft.admin.cli.screen import ProgressBar
 from txraft.admin.cli.sql import without_a_server

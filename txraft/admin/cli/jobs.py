@@ -9,7 +9,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from txraft.admin.cli import client_port, connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import client_port, connection
 from txraft.admin.cli.lock import duration
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen

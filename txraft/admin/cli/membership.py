@@ -9,7 +9,8 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient

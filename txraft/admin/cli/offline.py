@@ -12,8 +12,8 @@ from contextlib import closing, suppress
 
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.screen import ProgressBar
-from txraft.admin.cli.tables import printable
 from txraft.admin.operations.entries import call_in, without_secrets
+from txraft.admin.tables import printable
 from txraft.config.keys import KEYS
 from txraft.config.reading import load_config
 from txraft.config.sources import default_file, from_environment

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from txraft.admin.cli import tables
+from txraft.admin import tables
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer

@@ -15,7 +15,8 @@ from functools import partial
 import attrs
 from twisted.internet.defer import Deferred
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import admin_address, server_id
 from txraft.admin.cli.membership import plan_change, plan_transfer
 from txraft.admin.cli.output import run_script

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
-from txraft.admin.cli import tables
+from txraft.admin import tables
 from txraft.admin.client.asking import Answer, problem_in
 from txraft.errors import TxraftError
 

@@ -8,7 +8,8 @@ import json
 import os
 from collections.abc import Iterator, Sequence
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient

@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 
 from twisted.internet.defer import Deferred
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.output import OutputFailed
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from txraft.admin.cli import connection, tables
+from txraft.admin import tables
+from txraft.admin.cli import connection
 from txraft.admin.cli.manhole_password import ask_password
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.screen import Screen

@@ -35,7 +35,7 @@ from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.problems import KINDS_BY_CODE
 from txraft.errors import Stopped
 from txraft.monitoring.health import ClusterHealth
-from txraft.node.diagnosis.reason import hide, private_in_failure
+from txraft.node.reason import hide, private_in_failure
 from txraft.node.snapshots.keeper import HeldSnapshot
 
 Handle = Callable[[Operations, dict[str, Any]], Any]

@@ -18,10 +18,10 @@ from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 from twisted.web.template import Element, Tag, XMLString, flattenString, renderer, tags
 
-from txraft.admin.cli.tables import duration
 from txraft.admin.http.endpoints import Endpoint, Response, is_monitor, read_query, text_problem
 from txraft.admin.http.schema import LogPage
 from txraft.admin.operations.operations import Answer, Operations
+from txraft.admin.tables import duration
 
 _HTML = "text/html; charset=utf-8"
 _TYPES = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}

@@ -22,7 +22,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.admin.cli import tables
+from txraft.admin import tables
 from txraft.admin.operations.operations import Answer, Operations
 from txraft.admin.problems import BadRequest, problem_of
 

@@ -23,7 +23,7 @@ from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
-from txraft.node.snapshots.forking import IForker
+from txraft.node.forking import IForker
 
 if TYPE_CHECKING:
     from txraft.typed.json.description import MethodInfo

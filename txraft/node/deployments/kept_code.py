@@ -17,12 +17,12 @@ from zope.interface import Interface
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, WrongVersion
-from txraft.fingerprint import code_of
 from txraft.interfaces import IStateMachine
 from txraft.node.replicas.digests import Digester
 from txraft.node.state import Restoring, State, Unconfirmed
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Report, differing_parts
+from txraft.user_code.fingerprint import code_of
 
 
 @attrs.frozen

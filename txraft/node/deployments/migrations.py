@@ -28,12 +28,12 @@ from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, ChangeUnderWay
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.peer_versions import Upgrades
-from txraft.node.snapshots.forking import IForker
+from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State
+from txraft.node.upgrades import Upgrades
 
 _log = Logger()
 

@@ -1,6 +1,6 @@
 """
-The rules that keep changed code from changing the past. They are pure functions: `rollout` gathers the `Facts`, and
-acts on the result.
+The rules that keep changed code from changing the past. They are pure functions: `deployments` gathers the `Facts`,
+and acts on the result.
 
 The log stores calls, and not their effects. So the effect of an entry is defined by the code that was *active* at that
 entry. An `Activate` entry names that code. Each server is in one `Stage`, and `MAY` says what it may do there.

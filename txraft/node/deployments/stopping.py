@@ -15,7 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from txraft.errors import Refusal, StorageError
-from txraft.node.deployments.rollout import Deployments
+from txraft.node.deployments.deployments import Deployments
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State

@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
-from txraft.fingerprint import Code
 from txraft.node.deployments import rules
 from txraft.node.deployments.rules import Facts, Replay
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.reason import Reason
 from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate
+from txraft.user_code.fingerprint import Code
 
 USUAL_ROLLOUT_S = 600.0
 """A cluster that runs different code for longer than this isn't "Healthy"."""

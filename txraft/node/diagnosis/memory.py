@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.reason import Reason
 
 WARNING_PERCENT = 80
 

@@ -4,7 +4,7 @@ Finds the entry at which a server dies again and again.
 A process that is killed, or crashes in C code, can't log why. But after its restart it applies the same entries again.
 During that replay, a small file records which entries the state machine is applying. If the process dies again, the
 next start reads the file and names the entries. After the replay the file is removed, so it costs a running server
-nothing. A process that hangs can still log: see `txraft.server.hangs`.
+nothing. A process that hangs can still log: see `txraft.server.process.hangs`.
 """
 
 from __future__ import annotations

@@ -14,14 +14,14 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
+from txraft.node.belonging import Belonging
 from txraft.node.diagnosis import why
-from txraft.node.diagnosis.reason import Check, Reason, hide, private_in_failure
-from txraft.node.identity import Belonging
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.peer_versions import Upgrades
+from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
+from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, LinkDiagnosis, LinkState, StorageStatus
 from txraft.sessions.table import SessionTable
 

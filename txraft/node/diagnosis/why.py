@@ -20,8 +20,8 @@ from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
-from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
 from txraft.node.local_server import LocalServer
+from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus

@@ -28,9 +28,9 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
-from txraft.node.diagnosis.reason import Reason
+from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.peer_versions import Upgrades
+from txraft.node.reason import Reason
 from txraft.node.replicas.confirmation import (
     NO_DIGEST,
     Confirmation,
@@ -43,9 +43,9 @@ from txraft.node.replicas.confirmation import (
 from txraft.node.replicas.digests import Digest, Digester
 from txraft.node.replicas.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.node.replicas.status import ComparisonStatus, alarm_of, describe_findings
-from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State, Unconfirmed
+from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
 

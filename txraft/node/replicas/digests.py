@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 from txraft.errors import ChildFailed
 from txraft.interfaces import IComparedMachine
-from txraft.node.snapshots.forking import IForker
+from txraft.node.forking import IForker
 from txraft.node.state import State
 from txraft.sessions.idempotency import PART
 

@@ -30,8 +30,8 @@ from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
 from txraft.errors import StorageError
+from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.state import State, prepare

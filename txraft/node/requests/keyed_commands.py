@@ -25,8 +25,8 @@ from txraft.core.log import EntryKind
 from txraft.core.messages import Propose
 from txraft.errors import Refusal, UpgradePending
 from txraft.node.local_server import LocalServer
-from txraft.node.peer_versions import Upgrades
 from txraft.node.requests.pending import Waiter
+from txraft.node.upgrades import Upgrades
 from txraft.sessions.idempotency import LETTER, WITH_VALUES, KeyedCommand, KeyTable, TooManyKeys, hash_of
 
 

@@ -22,8 +22,8 @@ from twisted.logger import Logger
 
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
-from txraft.node.diagnosis.meters import Meters
-from txraft.unfinished import Unfinished
+from txraft.machine_extras import Unfinished
+from txraft.node.meters import Meters
 
 LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""

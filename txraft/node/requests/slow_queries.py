@@ -22,10 +22,10 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from txraft.errors import ChildFailed, DatabaseError, DatabaseFailed, Refusal, Stopped
+from txraft.machine_extras import Unfinished
+from txraft.node.forking import Bounded, IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import Waiter, tell
-from txraft.node.snapshots.forking import Bounded, IForker
-from txraft.unfinished import Unfinished
 
 MAX_CHILDREN = 2
 MAX_WAITING = 100

@@ -24,11 +24,11 @@ from txraft.core.leader import Leader
 from txraft.core.quorum import committed_index
 from txraft.core.raft import Raft
 from txraft.errors import Overloaded, Refusal, Stopped
+from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import Waiter, answer_of
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.snapshots.transfer import SnapshotReceiver
-from txraft.unfinished import Unfinished
 
 _NEVER = -(1 << 62)
 

@@ -24,10 +24,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
-from txraft.unfinished import Unfinished
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""

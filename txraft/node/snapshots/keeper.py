@@ -22,9 +22,9 @@ from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
+from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.confirmation import awaits_other_code
-from txraft.node.snapshots.forking import IForker
 from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus
 from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.node.state import Restore, State, prepare

@@ -20,9 +20,9 @@ from twisted.python.failure import Failure
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
-from txraft.node.diagnosis.reason import private_in_failure
+from txraft.node.forking import IForker
+from txraft.node.reason import private_in_failure
 from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.forking import IForker
 from txraft.node.state import State
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 

@@ -20,7 +20,6 @@ import msgspec
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
 from txraft.errors import ChildFailed, TxraftError
-from txraft.fingerprint import fingerprint_of
 from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
 from txraft.node.deployments.kept_code import Replay, replay
 from txraft.server.kept_source import channel, copies
@@ -29,6 +28,7 @@ from txraft.server.kept_source.collecting import codes_of
 from txraft.server.kept_source.copies import Manifest, Reference
 from txraft.server.kept_source.shadowing import Shadow
 from txraft.server.machine_files import files_of
+from txraft.user_code.fingerprint import fingerprint_of
 
 _ALIVE_S = 0.02
 """The least time between two signs of life."""

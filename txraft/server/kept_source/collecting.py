@@ -13,14 +13,14 @@ from typing import Any
 
 import attrs
 
-from txraft.fingerprint import Code, Module, code_of, is_users, read_module, with_packages
 from txraft.interfaces import IComparedMachine, IStateMachine
-from txraft.libraries import locate
 from txraft.server.kept_source.copies import FORMAT, Manifest, Reference
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import lineage_of
+from txraft.user_code.fingerprint import Code, Module, code_of, is_users, read_module, with_packages
+from txraft.user_code.libraries import locate
 
 _SCRIPTS = ("__main__", "__mp_main__")
 

@@ -21,8 +21,8 @@ import attrs
 import msgspec
 
 from txraft.errors import StorageError
-from txraft.fingerprint import Module, Recipe
 from txraft.storage.files import Syncs, closing_handle, make_directory
+from txraft.user_code.fingerprint import Module, Recipe
 
 FOLDER = "kept-source"
 SCRATCH = "scratch-"

@@ -18,9 +18,9 @@ from typing import Any
 
 from twisted.application.service import Service
 
-from txraft.fingerprint import Module
-from txraft.libraries import directory_of
 from txraft.server.kept_source.collecting import Source
+from txraft.user_code.fingerprint import Module
+from txraft.user_code.libraries import directory_of
 
 
 class LateImports(Service):

@@ -15,9 +15,9 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
-from txraft.fingerprint import is_users
-from txraft.libraries import directory_of, namespace
 from txraft.server.kept_source.copies import Manifest, module_at
+from txraft.user_code.fingerprint import is_users
+from txraft.user_code.libraries import directory_of, namespace
 
 _READING = frozenset({"open", "os.listdir", "os.scandir", "sqlite3.connect"})
 """Audit events whose first argument is a path."""

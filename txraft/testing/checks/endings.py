@@ -17,7 +17,7 @@ from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
-from txraft.node.identity import REDIAL_S
+from txraft.node.belonging import REDIAL_S
 from txraft.node.leadership import PERIOD_S
 from txraft.node.replicas.comparison import PATIENCE_S
 from txraft.node.replicas.status import EQUAL

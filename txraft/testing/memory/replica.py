@@ -11,12 +11,12 @@ from typing import Any
 from txraft.client.stale_queries import require_not_stale
 from txraft.core.levels import Level
 from txraft.errors import AnswerNotKept, CommandTooLarge
+from txraft.machine_extras import Unfinished
 from txraft.node.settings import NodeSettings
 from txraft.sessions.results import NotKeepable, encode_answer
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
 from txraft.typed.state_machine import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS, TypedStateMachine
-from txraft.unfinished import Unfinished
 
 MAX_ROUNDS = 10_000
 """So often may a machine wake, or get a command of the leader, at one moment."""

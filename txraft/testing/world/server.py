@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from txraft.errors import ChildFailed
 from txraft.node import RaftNode
-from txraft.node.snapshots.forking import IForker, Job
+from txraft.node.forking import IForker, Job
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.clock import ProcessClock
 from txraft.testing.world.disk import FakeDisk

@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
-from txraft.fingerprint import parse
 from txraft.typed.calls.methods import is_command
 from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
+from txraft.user_code.fingerprint import parse
 
 ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",

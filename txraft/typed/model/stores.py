@@ -22,13 +22,13 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, DatabaseFailed
-from txraft.fingerprint import Code, code_of, with_libraries
 from txraft.typed.model.machine import NEW_STORE, OF_ENTRY, OWN_PARTS, Machine, has_store, make
 from txraft.typed.model.parts import Part, layout_of, parts_in
 from txraft.typed.model.transactions import Nested, Undo
 from txraft.typed.values.encoding import parts_of
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.types import describe, show
+from txraft.user_code.fingerprint import Code, code_of, with_libraries
 
 R = TypeVar("R")
 

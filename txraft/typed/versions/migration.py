@@ -18,7 +18,6 @@ from typing import Any, TypeVar, overload
 import attrs
 
 from txraft.errors import WrongVersion
-from txraft.fingerprint import code_of
 from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.model.machine import OWN_PARTS, is_machine
 from txraft.typed.model.numbering import renumbered
@@ -27,6 +26,7 @@ from txraft.typed.model.stores import new_store
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.types import describe, reads, show
 from txraft.typed.versions.schemas import Obstacles, Schema, require_all_compatible, schema_of
+from txraft.user_code.fingerprint import code_of
 
 F = TypeVar("F", bound=Callable[..., None])
 

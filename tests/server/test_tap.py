@@ -23,7 +23,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.support.processes import RAFTCTL, ROOT, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.server import assembly
-from txraft.server.embedding import RaftService
+from txraft.server.embedded.embedding import RaftService
 from txraft.server.tap import Options, makeService
 from txraft.storage.writer import MAX_WAIT_S
 

@@ -31,7 +31,7 @@ from typing import Any
 
 import attrs
 
-from txraft.libraries import directory_of, locate, versions_of
+from txraft.user_code.libraries import directory_of, locate, versions_of
 
 SUBMODULE = "_txraft_submodule"
 """

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.service import ServerService
-from txraft.server.supervision import remove_stale_pid_file
 from txraft.testing.world.cluster import Cluster
 
 

@@ -15,8 +15,8 @@ from tests.support.storage_cases import run
 from txraft.core.log import EntryKind
 from txraft.machine_extras import extras_of
 from txraft.node.state import State
-from txraft.server import hangs
-from txraft.server.hangs import Call, call_in
+from txraft.server.process import hangs
+from txraft.server.process.hangs import Call, call_in
 from txraft.sessions.table import Opening, SessionPack
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.packs import encode_pack

@@ -19,7 +19,7 @@ from txraft.client.driver import Driver, Link, Timer
 from txraft.frontend import ConnectionFactory
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.server.own_reads import OwnReads
+from txraft.server.embedded.own_reads import OwnReads
 
 CallSoon = Callable[[Callable[[], None]], Timer]
 

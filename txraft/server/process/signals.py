@@ -25,7 +25,7 @@ from twisted.logger import ILogObserver, Logger
 
 from txraft.config.keys import KEYS, Config
 from txraft.errors import ConfigError
-from txraft.server import logs
+from txraft.server.process import logs
 
 log = Logger()
 

@@ -17,14 +17,14 @@ from txraft.node.deployments import rules, texts
 from txraft.node.deployments.replays import Replays
 from txraft.node.deployments.rules import MAY, Facts, Standing, Step
 from txraft.node.deployments.standings import Standings
-from txraft.node.diagnosis.reason import USUAL_WAIT_S, Reason
 from txraft.node.diagnosis.status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.peer_versions import Upgrades
+from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.replicas.confirmation import Confirmation, Result
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State, Unconfirmed
+from txraft.node.upgrades import Upgrades
 from txraft.sessions.comparisons import Activate, encode
 
 CALM_S = 0.1

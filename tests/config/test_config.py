@@ -16,7 +16,7 @@ from txraft.config.reference import render_reference
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 
-ROOT = pathlib.Path(__file__).parents[1]
+ROOT = pathlib.Path(__file__).parents[2]
 
 
 class SyntaxTests(SynchronousTestCase):

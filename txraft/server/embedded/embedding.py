@@ -34,13 +34,14 @@ from txraft.frontend import Host
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
-from txraft.server import late_addresses, processes
+from txraft.server import late_addresses
 from txraft.server.assembly import Server, make_server, with_collector
-from txraft.server.direct import OwnPort
-from txraft.server.loop_reactor import LoopReactor
+from txraft.server.embedded import processes
+from txraft.server.embedded.direct import OwnPort
+from txraft.server.embedded.loop_reactor import LoopReactor
+from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
-from txraft.server.stdlib_log import forward_log
 from txraft.typed.model.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 

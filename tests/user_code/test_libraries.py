@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.projects import Project, bank
-from txraft.fingerprint import code_of
+from txraft.user_code.fingerprint import code_of
 
 
 def installed(name, version, *paths, listed=True):

@@ -33,8 +33,8 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, OutdatedData, Refusal, StorageError
-from txraft.node.diagnosis.reason import Reason
 from txraft.node.local_server import LocalServer
+from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
 

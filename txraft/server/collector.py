@@ -26,8 +26,8 @@ from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.node.diagnosis.memory import recent_memory_reasons, resident_bytes
 from txraft.node.diagnosis.why import silent_voters
+from txraft.node.forking import IForker, has_children
 from txraft.node.node import RaftNode
-from txraft.node.snapshots.forking import IForker, has_children
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.1

@@ -26,7 +26,7 @@ from twisted.logger import Logger
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.state import State
-from txraft.server.signals import StopSignals
+from txraft.server.process.signals import StopSignals
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.25

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from txraft.fingerprint import code_of, parse
 from txraft.parts import Jobs
 from txraft.parts.coordinator import Coordinator
+from txraft.user_code.fingerprint import code_of, parse
 
 BANK = '''
 """A bank."""

@@ -15,9 +15,9 @@ from txraft.admin.http.gate import Gate
 from txraft.config.keys import Config
 from txraft.config.reading import parse_config
 from txraft.errors import ConfigError
-from txraft.server import signals
 from txraft.server.assembly import reload_effects
-from txraft.server.signals import LogFile, Reload, open_log
+from txraft.server.process import signals
+from txraft.server.process.signals import LogFile, Reload, open_log
 
 
 def config(*lines: str) -> Config:

@@ -13,18 +13,16 @@ from twisted.trial.unittest import SynchronousTestCase
 
 import txraft
 
-ROOT = pathlib.Path(__file__).parents[1]
+ROOT = pathlib.Path(__file__).parents[2]
 
 # Part of txraft -> what of txraft it may import beside itself. The longest name that fits a module counts.
 RULES = {
-    "": "compat.moved server.embedding typed",
+    "": "compat.moved server.embedded.embedding typed",
     "_proto": "",
     "util": "",
     "errors": "",
-    "unfinished": "",
-    "fingerprint": "libraries",
-    "libraries": "",
-    "machine_extras": "core.levels fingerprint",
+    "user_code": "",
+    "machine_extras": "core.levels user_code",
     "core": "",
     "compat": "core seams",
     "reference": "config.reference",
@@ -37,15 +35,15 @@ RULES = {
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.tcp": "net.addresses",
-    "node": "__version__ compat core errors fingerprint interfaces machine_extras seams sessions unfinished util",
-    "node.snapshots.forking": "errors",
+    "node": "__version__ compat core errors user_code interfaces machine_extras seams sessions util",
+    "node.forking": "errors",
     "monitoring": "__version__ compat core interfaces machine_extras seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
-    "typed": "compat.moved core.levels errors fingerprint interfaces machine_extras unfinished util.duplicates",
+    "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.duplicates",
     "typed.backups": "errors storage.files storage.snapshot_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls",
@@ -65,26 +63,27 @@ RULES = {
     "parts seams sessions storage testing typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
     "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
-    "node.snapshots.forking parts.database typed util.duplicates",
+    "node.forking parts.database typed util.duplicates",
     "admin.operations.coordination": "admin.answers admin.operations.watching admin.part_requests admin.problems "
     "frontend interfaces parts typed",
     "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
     "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
     "admin.operations.watching": "frontend",
-    "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors fingerprint libraries typed",
+    "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors user_code typed",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "
     "monitoring net node seams storage typed util",
-    "server.check_config": "core.log errors fingerprint interfaces node.deployments.texts server.plan sessions "
+    "server.check_config": "core.log errors user_code interfaces node.deployments.texts server.plan sessions "
     "storage typed",
-    "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors fingerprint interfaces "
-    "libraries node seams server.machine_files server.plan storage.files storage.writer typed util",
+    "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
+    "node seams server.machine_files server.plan storage.files storage.writer typed util",
+    "server.collector": "core.leader core.raft node",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
-    "server.assembly": "admin api config errors fingerprint frontend interfaces "
+    "server.assembly": "admin api config errors user_code frontend interfaces "
     "machine_extras monitoring net node server storage",
-    "testing.memory": "client core.levels errors node.settings parts sessions.results typed unfinished",
+    "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins core errors formats interfaces machine_extras net node seams sessions storage "
     "typed",
 }
