@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from txraft.core.levels import Level
@@ -53,6 +53,19 @@ class MachineExtras:
     def floor_entry(self, cluster_id: str) -> bytes | None:
         """Return the entry that raises the counters of a restored or recovered cluster. None: there is no need."""
         return None
+
+    def outcomes(self) -> tuple[int, int] | None:
+        """
+        Return two sums over all calls that this object has executed: of what they raised, and of their results.
+
+        Only the difference of two readings has a meaning, modulo 2**64. It depends on nothing but the outcomes of the
+        entries between them. None: the machine keeps no sums.
+        """
+        return None
+
+    def exact_digest(self, progress: Callable[[int], None]) -> bytes:
+        """Return a hash of what a command can see, but `digest` ignores, such as the order of a dict. Empty: none."""
+        return b""
 
     def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
         """Return a sentence for each timer's method that fails, by its name. It runs none of the user's code."""

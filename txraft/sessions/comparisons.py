@@ -25,6 +25,9 @@ LETTER = b"k"
 CODE_LETTER = b"f"
 _LENGTH_BYTES = 4
 
+UNCOUNTED = ""
+"""In `Activate`, this replaces the hash of something that differs from host to host, and so isn't part of the code."""
+
 
 class Point(Struct, frozen=True, order=True):
     """An entry of the log, and its time in ms since 1970. Index 0: never."""
@@ -99,6 +102,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     :ivar versions: those of this code's class, by path. If they aren't active, the next entry activates them. It is
         set once all members run release 0.5.
     :ivar libraries: it is set once all members have had the same versions.
+    :ivar further: it is set once all members run release 0.6, like `builds`. A value may be `UNCOUNTED`.
     """
 
     fingerprint: str
@@ -106,10 +110,23 @@ class Activate(Struct, frozen=True, tag="activate"):
     first_index: int
     versions: dict[str, int] | UnsetType = UNSET
     libraries: dict[str, str] | UnsetType = UNSET
+    further: dict[str, str] | UnsetType = UNSET
+    builds: dict[str, str] | UnsetType = UNSET
+
+    def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
+        """Return whether a server or a copy with this fingerprint and these further files has this code's source."""
+        return self.fingerprint == fingerprint and not differing_names(self.further, further)
 
     def is_of(self, fingerprint: str, libraries: Mapping[str, str] | None) -> bool:
         """Return whether a server with this source and these libraries has this code."""
         return self.fingerprint == fingerprint and (self.libraries is UNSET or self.libraries == libraries)
+
+
+def differing_names(recorded: Mapping[str, str] | UnsetType, found: Mapping[str, str]) -> list[str]:
+    """Return the files or builds that count, and that were changed, added or removed since they were recorded."""
+    if recorded is UNSET or recorded == found:
+        return []
+    return sorted(name for name in {*recorded, *found} if recorded.get(name) not in (UNCOUNTED, found.get(name)))
 
 
 class Alarm(Struct, frozen=True):

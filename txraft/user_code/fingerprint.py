@@ -106,6 +106,8 @@ class Code:
     :ivar libraries: the version of each installed distribution that these modules import, by name. They count as code,
         too, but the fingerprint doesn't cover them.
     :ivar files: the modules that the fingerprint was made from. The first one has the class.
+    :ivar further: a hash of each further file that the import loads or reads, by a name that all hosts give it.
+    :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
     """
 
     fingerprint: str
@@ -113,6 +115,8 @@ class Code:
     libraries: dict[str, str] = attrs.field(eq=False, factory=dict)
     files: tuple[Module, ...] = attrs.field(eq=False, default=(), repr=False)
     recipe: Recipe = attrs.field(eq=False, factory=Recipe, repr=False)
+    further: dict[str, str] = attrs.field(eq=False, factory=dict)
+    builds: dict[str, str] = attrs.field(eq=False, factory=dict)
 
 
 def parse(source: str | bytes) -> ast.Module:
