@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
-IN_THE_SOAK = ("0.2", "0.3")
+IN_THE_SOAK = ("0.2", "0.3", "0.4")
 """The gate upgrades the key-value store from the first release and from the last one."""
 
 
@@ -53,7 +53,7 @@ class Servers:
         self.all = three_servers(directory, "log_keep_entries=0", *settings, port_key=port_key)
         self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
         self._stack, self._release = stack, release
-        self.old_snapshot_format = 4 if release.name == "0.4" else 3
+        self.old_snapshot_format = 4 if release.name >= "0.4" else 3
         for server in self.all:
             path = server.directory / "raft.conf"
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))

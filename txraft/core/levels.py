@@ -19,6 +19,7 @@ class Level(IntEnum):
     V0_3 = 3
     V0_4 = 4
     V0_5 = 5
+    V0_6 = 6
 
     @property
     def release(self) -> str:

@@ -9,7 +9,7 @@ from twisted.logger import Logger
 
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
@@ -278,14 +278,11 @@ class Deployments:
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
         state = self._state
-        # Name the versions only if all members have this release. The entry that activates them also activates this
-        # release's revisions, which earlier releases lack.
-        versions = dict(state.extras.class_versions) if self._upgrades.all_know(CURRENT) else {}
         entry = Activate(
             state.fingerprint,
             state.code.modules if state.code else {},
             first_index,
-            versions if facts.level >= Level.V0_5 else UNSET,
+            dict(state.extras.class_versions) if facts.level >= Level.V0_5 else UNSET,
             facts.libraries if rules.records_libraries(facts) else UNSET,
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
