@@ -46,6 +46,7 @@ from txraft.typed.calls.methods import (
     unwrap,
 )
 from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.packs import calls_in, encode_outcomes
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
@@ -142,6 +143,7 @@ class TypedStateMachine(MachineExtras):
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
         self._bug_log = BugLog()
+        self._sums = OutcomeSums()
         self._name = machine.__name__
         if not layout_of(machine).methods:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
@@ -224,7 +226,11 @@ class TypedStateMachine(MachineExtras):
                 outcomes.append(self._apply_unusual(call))
                 attributes, carry_out = vars(self.machine), self._run
                 is_usual = self.active is not None and self.switching.state.pending is None
+        self._sums.add_entries(first_index, outcomes)
         return outcomes
+
+    def outcomes(self) -> tuple[int, int]:
+        return self._sums.errors % 2**64, self._sums.results % 2**64
 
     def _apply_unusual(self, entry: bytes) -> bytes:
         if entry.startswith(SWITCH):
@@ -254,6 +260,7 @@ class TypedStateMachine(MachineExtras):
         finally:
             # A snapshot doesn't have the call's number. So a later query must not get random numbers that depend on it.
             attributes.pop(IN_PACK, None)
+        self._sums.add_pack(self.machine._position[0], outcomes)
         return encode_outcomes(outcomes)
 
     def _decode_all(self, calls: list[bytes]) -> list[Any]:
@@ -396,6 +403,7 @@ class TypedStateMachine(MachineExtras):
 
     def _fail(self, error: BaseException, count: Count | None) -> bytes:
         """Return the outcome of a call that has raised an exception. `count` is None if its method hasn't run."""
+        self._sums.may_have_errors = True
         if isinstance(error, BUGS):
             self.bug = error, lines_of(error)
         outcome = encode_error(error, self._is_current, self._modules, attributes_as_json(error))
@@ -413,6 +421,7 @@ class TypedStateMachine(MachineExtras):
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
+        self._sums.may_have_errors = True
         try:
             tag = (TAG.decode_exactly(data) if is_unwrapped else TAG.decode(data)).tag
         except (ValueError, RecursionError):
@@ -496,7 +505,10 @@ class TypedStateMachine(MachineExtras):
                 if not has_woken:
                     # `wake` must get other random numbers than the command at this index.
                     self.machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
+                before = self.bug
                 self._attempt(part.wake, is_changing=True)
+                path = next(path for path, each in self.parts.items() if each is part)
+                self._sums.add_wake(index, path, self.bug[0] if self.bug and self.bug is not before else None)
                 self._timers.wakes[part.wake] = self.machine._position
                 self.txraft_additions.reset()
 

@@ -270,6 +270,11 @@ def error_parts(outcome: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
     return name, arguments, attributes
 
 
+def error_name(outcome: bytes) -> str:
+    """Return the type of the exception in an outcome that begins with `!`. This skips the rest, whatever that holds."""
+    return str(TAG.decode(outcome[1:].removeprefix(LONG)).tag)
+
+
 def error_in(outcome: bytes) -> str:
     """Return the type and the text of the exception in an outcome that begins with `!`."""
     name = "an exception"

@@ -1,0 +1,86 @@
+"""
+Two checksums of what calls have raised and returned. With them, a server notices a replay that goes another way.
+
+Each entry adds a number that depends only on its index and its outcomes. So the sums over a range of entries are the
+same on each server, however it has cut them into runs. Servers store and exchange the sums: never change the formulas.
+
+Of an exception, only the last name of its class counts. Its text and its lines change with a harmless edit, and its
+module may be called `__main__`. Of a result, the order of the bytes doesn't count, because `list(a_set)` has another
+order in each process.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from hashlib import blake2b
+from zlib import adler32, crc32
+
+from txraft.typed.calls.methods import error_name
+
+_NONE = b"=\xc0"
+"""The most common outcome. It adds nothing, which saves time."""
+
+_SHUFFLE = bytes(sorted(range(256), key=lambda byte: blake2b(bytes([byte])).digest()))
+"""The bytes of [1, 4] and [2, 3] have the same sum. After this substitution, their sums differ."""
+
+_LARGE = int.from_bytes(blake2b(digest_size=22).digest())
+"""`_LARGE % n` is a fast hash of n. It isn't linear, so the changes of several entries don't cancel each other."""
+
+_RENAMED = {"msgspec.ValidationError": "ValueError", "msgspec.DecodeError": "ValueError", "re.PatternError": "error"}
+"""The classes that earlier versions of msgspec and Python raise for the same mistakes."""
+
+
+class OutcomeSums:
+    """
+    The sums of one replica. See `MachineExtras.outcomes`.
+
+    :ivar may_have_errors: set this when a call fails. Until then, `add_pack` saves the search for failed calls.
+    """
+
+    def __init__(self) -> None:
+        self.errors = self.results = 0
+        self.may_have_errors = False
+
+    def add_entries(self, first_index: int, answers: Sequence[bytes]) -> None:
+        """Add consecutive entries. Skip each answer that isn't the outcome of one call, such as that of a pack."""
+        for index, answer in enumerate(answers, first_index):
+            if answer == _NONE:
+                continue
+            if (kind := answer[:1]) == b"=":
+                # The lower half of an Adler-32 is the sum of the bytes.
+                sums = (adler32(answer) & 0x3FFF) << 16 | adler32(answer.translate(_SHUFFLE)) & 0xFFFF
+                self.results += _LARGE % ((index + 1) << 30 | sums)
+            elif kind in (b"!", b"?"):
+                self._add_error(index, "", answer)
+
+    def add_pack(self, index: int, outcomes: Sequence[bytes]) -> None:
+        """Add the calls of a pack. If all have succeeded, this needs no loop in Python."""
+        if self.may_have_errors:
+            self.may_have_errors, outcomes = False, [*outcomes]
+            for number, outcome in enumerate(outcomes):
+                if outcome[:1] != b"=":
+                    self._add_error(index, number, outcome)
+                    outcomes[number] = _NONE
+        joined = b"".join(outcomes)
+        if joined != _NONE * len(outcomes):
+            each = struct.pack(f"<{len(outcomes)}L", *map(adler32, outcomes))
+            sums = crc32(each[::4] + each[1::4], adler32(joined.translate(_SHUFFLE)) & 0xFFFF)
+            self.results += _LARGE % ((index + 1) << 32 | sums)
+
+    def add_wake(self, index: int, path: str, error: BaseException | None) -> None:
+        """Add a call of `wake`, of the part at this path."""
+        if error is None:
+            self.results += _hash(f"{index} wake {path}")
+        else:
+            self._add_class(index, f"wake {path}", f"{type(error).__module__}.{type(error).__qualname__}")
+
+    def _add_error(self, index: int, place: int | str, outcome: bytes) -> None:
+        self._add_class(index, place, "?" if outcome[:1] == b"?" else error_name(outcome))
+
+    def _add_class(self, index: int, place: int | str, name: str) -> None:
+        self.errors += _hash(f"{index} {place} {_RENAMED.get(name) or name.rpartition('.')[2]}")
+
+
+def _hash(text: str) -> int:
+    return int.from_bytes(blake2b(text.encode(), digest_size=8).digest())
