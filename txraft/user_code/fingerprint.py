@@ -31,7 +31,7 @@ from typing import Any
 
 import attrs
 
-from txraft.user_code.libraries import directory_of, locate, versions_of
+from txraft.user_code.libraries import builds_of, directory_of, locate, release_of, versions_of
 
 SUBMODULE = "_txraft_submodule"
 """
@@ -108,6 +108,7 @@ class Code:
     :ivar files: the modules that the fingerprint was made from. The first one has the class.
     :ivar further: a hash of each further file that the import loads or reads, by a name that all hosts give it.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
+    :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
     """
 
     fingerprint: str
@@ -117,6 +118,7 @@ class Code:
     recipe: Recipe = attrs.field(eq=False, factory=Recipe, repr=False)
     further: dict[str, str] = attrs.field(eq=False, factory=dict)
     builds: dict[str, str] = attrs.field(eq=False, factory=dict)
+    release: str = attrs.field(eq=False, default="")
 
 
 def parse(source: str | bytes) -> ast.Module:
@@ -149,7 +151,8 @@ def code_of(machine: Any) -> Code | None:
         return None
     project = _Project(specs[0])
     code = project.code(classes[0].__qualname__, [spec for spec in specs if project.has(spec)])
-    return attrs.evolve(code, libraries=versions_of(_libraries_among(project.running_imports, specs[0])))
+    imported = [*_libraries_among(project.running_imports, specs[0])]
+    return attrs.evolve(code, libraries=versions_of(imported), builds=builds_of(imported), release=release_of(specs[0]))
 
 
 def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:

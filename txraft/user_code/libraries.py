@@ -8,12 +8,15 @@ namespace package apart. So this module searches the installers' lists of files,
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import importlib.util
 import os
 import pathlib
 import pkgutil
 import re
-from collections.abc import Iterable
+import sys
+import urllib.parse
+from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec
 
 
@@ -50,21 +53,102 @@ def directory_of(spec: ModuleSpec) -> str:
 
 def versions_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
     """Return the version of each distribution that has one of these modules, by its normalized name."""
-    versions = {}
-    for info in sorted({info for spec in modules if (info := _distribution_of(spec)) is not None}):
-        text = _read(info / "METADATA") or _read(info / "PKG-INFO") or _read(info)
-        name, version = (re.search(rf"^{key}: *(\S+)", text, re.MULTILINE) for key in ("Name", "Version"))
-        if name and version:
-            versions[_normalized(name[1])] = version[1]
-    return dict(sorted(versions.items()))
+    return dict(sorted(dict(filter(None, map(_name_and_version, _by_distribution(modules)))).items()))
+
+
+def builds_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
+    """
+    Return Python's minor version, and a hash of the `.py` files of each distribution in `versions_of`.
+
+    A library's number may stay the same while its code changes. The hash doesn't depend on where or by which tool the
+    library was installed. It leaves out compiled files, which differ between processors.
+    """
+    files: dict[str, dict[str, str]] = {}
+    for info, specs in _by_distribution(modules).items():
+        if found := _name_and_version(info):
+            names = _listed_sources(info) if _read(info / "RECORD") else _sources_around(specs)
+            files.setdefault(found[0], {}).update({name: os.path.join(info.parent, name) for name in names})
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    return {"Python": python} | {name: _hash_of(paths) for name, paths in sorted(files.items())}
+
+
+def release_of(module: ModuleSpec) -> str:
+    """Return the name and version of the distribution that has a module, such as "shop 1.4.0". Empty: none has it."""
+    if (info := _editable_of(module) or _distribution_of(module)) is None:
+        return ""
+    with contextlib.suppress(OSError):
+        info = max(_installations(info), key=os.path.getmtime, default=info)
+    return " ".join(_name_and_version(info) or ())
+
+
+def _by_distribution(modules: Iterable[ModuleSpec]) -> dict[pathlib.Path, list[ModuleSpec]]:
+    found: dict[pathlib.Path, list[ModuleSpec]] = {}
+    for spec in modules:
+        if (info := _distribution_of(spec)) is not None:
+            found.setdefault(info, []).append(spec)
+    return dict(sorted(found.items()))
+
+
+def _name_and_version(info: pathlib.Path) -> tuple[str, str] | None:
+    text = _read(info / "METADATA") or _read(info / "PKG-INFO") or _read(info)
+    name, version = (re.search(rf"^{key}: *(\S+)", text, re.MULTILINE) for key in ("Name", "Version"))
+    return (_normalized(name[1]), version[1]) if name and version else None
+
+
+def _installations(info: pathlib.Path) -> list[pathlib.Path]:
+    """Return all metadata of a distribution. `pip install --target --upgrade` leaves that of earlier versions."""
+    return [each for each in _infos_in(info.parent) if _name_in(each) == _name_in(info)]
+
+
+def _listed_sources(info: pathlib.Path) -> Iterator[str]:
+    for each in _installations(info):
+        for name in re.findall(r'^"?(.*\.py)"?,', _read(each / "RECORD"), re.MULTILINE):
+            # The first line of a script has the path of this host's Python.
+            if not name.startswith(("../", "/", "bin/")):
+                yield name
+
+
+def _sources_around(modules: Iterable[ModuleSpec]) -> Iterator[str]:
+    """Yield the `.py` files of the outermost package of each module. Distributions share only namespace packages."""
+    tops = set()
+    for spec in modules:
+        directory = pathlib.Path(directory_of(spec))
+        path = pathlib.Path(os.path.relpath(spec.origin or "", directory))
+        packages = [each for each in path.parents[:-1] if os.path.exists(directory / each / "__init__.py")]
+        tops.add((directory, directory / [path, *packages][-1]))
+    for directory, top in tops:
+        yield from (str(each.relative_to(directory)) for each in (top, *top.rglob("*.py")) if each.suffix == ".py")
+
+
+def _hash_of(paths: dict[str, str]) -> str:
+    """Return a hash of the names and bytes of those files that exist."""
+    total = hashlib.sha256()
+    for name, path in sorted(paths.items()):
+        with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+            total.update(os.fsencode(name) + hashlib.sha256(file.read()).digest())
+    return total.hexdigest()[:12]
+
+
+def _editable_of(spec: ModuleSpec) -> pathlib.Path | None:
+    """Return the metadata of the project that has a module, if `pip install -e` has installed that project."""
+    directory, top = pathlib.Path(os.path.realpath(directory_of(spec))), spec.name.partition(".")[0]
+    for info in (info for place in sys.path for info in _infos_in(place)):
+        text = _read(info / "direct_url.json")
+        url = re.search(r'"url": *"file://([^"]*)"', text) if re.search(r'"editable": *true', text) else None
+        if url and directory.is_relative_to(os.path.realpath(urllib.parse.unquote(url[1]))):
+            # Examples and virtual environments lie in a project's directory, too.
+            links = re.findall(r"^(.*\.pth),", _read(info / "RECORD"), re.MULTILINE)
+            places = [line for name in links for line in _read(info.parent / name).splitlines() if line]
+            is_named = top in _read(info / "top_level.txt").split() or _normalized(top) == _name_in(info)
+            if is_named or str(directory) in map(os.path.realpath, places):
+                return info
+    return None
 
 
 def _distribution_of(spec: ModuleSpec) -> pathlib.Path | None:
     """Return the metadata of the distribution that has installed a module."""
     directory, top = directory_of(spec), spec.name.partition(".")[0]
-    infos: list[pathlib.Path] = []
-    with contextlib.suppress(OSError):
-        infos = [each for each in pathlib.Path(directory).iterdir() if each.suffix in (".dist-info", ".egg-info")]
+    infos = _infos_in(directory)
     infos.sort(key=lambda info: (_normalized(top) not in _normalized(info.name), info.name))
     line = f"\n{os.path.relpath(spec.origin or '', directory)},"
     unlisted = []
@@ -77,9 +161,21 @@ def _distribution_of(spec: ModuleSpec) -> pathlib.Path | None:
     steps = spec.name.split(".")
     for name in (_normalized("-".join(steps[:count])) for count in range(len(steps), 0, -1)):
         for info in unlisted:
-            if _normalized(info.stem.partition("-")[0]) == name:
+            if _name_in(info) == name:
                 return info
     return next((info for info in unlisted if top in _read(info / "top_level.txt").split()), None)
+
+
+def _infos_in(directory: str | pathlib.Path) -> list[pathlib.Path]:
+    try:
+        names = sorted(os.listdir(directory or os.curdir))
+    except OSError:
+        return []
+    return [pathlib.Path(directory, name) for name in names if name.endswith((".dist-info", ".egg-info"))]
+
+
+def _name_in(info: pathlib.Path) -> str:
+    return _normalized(info.stem.partition("-")[0])
 
 
 def _normalized(name: str) -> str:
