@@ -77,7 +77,7 @@ RULES = {
     "server.check_config": "core.log errors user_code interfaces node.deployments.texts server.plan sessions "
     "storage typed",
     "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
-    "node seams server.machine_files server.plan storage.files storage.writer typed util",
+    "sessions.comparisons node seams server.machine_files server.plan storage.files storage.writer typed util",
     "server.collector": "core.leader core.raft node",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",

@@ -12,7 +12,7 @@ import attrs
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.support.projects import bank, in_asyncio, outcome
+from tests.support.projects import bank, entry_of, in_asyncio, outcome
 from txraft.errors import CannotStart, ChildFailed, NoSpace
 from txraft.server.kept_source import copies
 from txraft.server.kept_source.child import _Child
@@ -27,12 +27,12 @@ LATE = bank("import rules\nself.total += rules.fee()")
 
 
 async def start_and_stop(project, files):
-    """Return the fingerprint."""
+    """Return an entry that activates this code."""
     machine = project.load("shop.bank:Bank", files)
     async with project.serving(machine) as server:
-        server.node.kept_code.keep_only = lambda fingerprints: None
+        server.node.kept_code.keep_only = lambda codes: None
         await server.call(machine.read)
-    return code_of(machine).fingerprint
+    return entry_of(code_of(machine).fingerprint)
 
 
 @in_asyncio
@@ -69,22 +69,30 @@ class Recording(FileSystem):
 
 def test_a_copy_is_synced_before_it_gets_its_name(tmp_path):
     files = Recording()
-    copies.Folder(tmp_path, Syncs(files, True)).store(b"a", frozenset("f"), [])
+    copies.Folder(tmp_path, Syncs(files, True)).store(b"a", {"f": {}}, [])
     assert files.calls[-4:] == ["sync file", "rename", "sync kept-source", f"sync {tmp_path.name}"]
 
 
 def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
     folder = copies.Folder(tmp_path, Syncs(FileSystem(), False))
-    known = [old] = folder.store(b"old", frozenset("o"), [])
+    known = [old] = folder.store(b"old", {"o": {}}, [])
     for _ in range(3):
-        known = folder.store(b"same", frozenset("n"), known)
+        known = folder.store(b"same", {"n": {}}, known)
     assert len(os.listdir(folder.path)) == 2
     for start in range(20):
-        known = folder.store(b"built at %d" % start, frozenset("n"), known)
-    assert len(os.listdir(folder.path)) == len(known) == 1 + copies.MAX_ALIKE
+        known = folder.store(b"built at %d" % start, {"n": {}}, known)
+    assert len(os.listdir(folder.path)) == len(known) == 3
     assert os.path.exists(old.path)
-    assert copies.superfluous(known, "no") == known[1:-2]
-    assert folder.store(b"old", frozenset("o"), known)[0].number > max(copy.number for copy in known)
+    assert copies.superfluous(known, [entry_of("n")]) == [old]
+    assert folder.store(b"old", {"o": {}}, known)[0].number > max(copy.number for copy in known)
+
+
+def test_each_change_of_a_further_file_has_its_copy_until_no_code_needs_it(tmp_path):
+    folder, known = copies.Folder(tmp_path, Syncs(FileSystem(), False)), []
+    for price in "1234567":
+        known = folder.store(price.encode(), {"f": {"prices.json": price}}, known)
+    needed = [entry_of("f", further={"prices.json": price}) for price in "26"]
+    assert [copy.number for copy in copies.superfluous(known, needed)] == [7, 5, 4, 3, 1]
 
 
 @in_asyncio
@@ -97,7 +105,7 @@ async def test_only_the_copies_of_needed_codes_and_of_this_start_stay(project):
         kept = server.node.kept_code
         assert kept.has(first) and kept.has(second)
         kept.keep_only([second])
-        assert [*map(kept.has, (first, second, code_of(machine).fingerprint))] == [False, True, True]
+        assert [*map(kept.has, (first, second, entry_of(code_of(machine).fingerprint)))] == [False, True, True]
     assert [name[:8] for name in project.kept()] == ["00000002", "00000003"]
 
 
@@ -136,11 +144,11 @@ async def test_a_full_disk_is_a_warning_and_the_copy_is_stored_later(project, mo
             kept = server.node.kept_code
             assert await server.call(machine.add, 1) == 1
             assert "the copy of this code can't be stored: no space" in " ".join(map(formatEvent, events))
-            assert not kept.has(code_of(machine).fingerprint) and project.kept() == []
+            assert not kept.has(entry_of(code_of(machine).fingerprint)) and project.kept() == []
             full.undo()
             kept._check()
             await outcome(kept._disk.run(lambda: None))
-            assert kept.has(code_of(machine).fingerprint) and len(project.kept()) == 1
+            assert kept.has(entry_of(code_of(machine).fingerprint)) and len(project.kept()) == 1
 
 
 @in_asyncio

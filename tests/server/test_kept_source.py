@@ -14,7 +14,7 @@ import pytest
 from twisted.internet.defer import CancelledError
 
 from tests.support.processes import free_ports, wait_until
-from tests.support.projects import Project, bank, in_asyncio, order_for, outcome, replayed
+from tests.support.projects import Project, bank, entry_of, in_asyncio, order_for, outcome, replayed
 from txraft.errors import ChildFailed
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.server.kept_source.process import interpreter
@@ -105,7 +105,7 @@ async def test_a_copy_has_the_old_classes_and_replays_their_migration(project, m
         path.unlink()
     new = project.load("bank:Bank", files)
     async with project.serving(new, snapshot_keep=4) as server:
-        assert server.node.kept_code.has(code_of(old).fingerprint)
+        assert server.node.kept_code.has(entry_of(code_of(old).fingerprint))
         while await server.call(new.read) != 500:
             await asyncio.sleep(0.01)
         await server.call(new.add, 1)
@@ -223,10 +223,10 @@ async def test_an_older_copy_is_tried_if_the_newest_fails(project):
     machine = project.load("shop.bank:Bank", {"shop/__init__.py": f"assert not {IN_CHILD}, 'no settings'"})
     async with project.serving(machine) as server:
         first, _ = project.kept()
-        await outcome(server.node.kept_code.probe(code_of(machine).fingerprint))
+        await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
         (project.data_dir / "kept-source" / first).unlink()
         with pytest.raises(ChildFailed, match="it raised AssertionError while it was imported: no settings"):
-            await outcome(server.node.kept_code.probe(code_of(machine).fingerprint))
+            await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
 
 
 @in_asyncio
@@ -240,7 +240,7 @@ async def test_nothing_of_a_copy_runs_if_its_fingerprint_differs(project, tmp_pa
             archive.writestr("txraft.json", manifest)
             archive.writestr("bank.py", bank(top=f"open({str(tmp_path / 'ran')!r}, 'w')"))
         with pytest.raises(ChildFailed, match="its files have been changed"):
-            await outcome(server.node.kept_code.probe(code_of(machine).fingerprint))
+            await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
     assert not (tmp_path / "ran").exists()
 
 
@@ -254,7 +254,7 @@ def hanging(pid_file):
 async def test_cancelling_kills_the_child(project, tmp_path):
     machine = project.load("bank:Bank", {"bank.py": hanging(tmp_path / "pid")})
     async with project.serving(machine) as server:
-        probing = server.node.kept_code.probe(code_of(machine).fingerprint)
+        probing = server.node.kept_code.probe(entry_of(code_of(machine).fingerprint))
         while not (tmp_path / "pid").exists():
             assert not probing.called
             await asyncio.sleep(0.01)
@@ -267,9 +267,10 @@ async def test_cancelling_kills_the_child(project, tmp_path):
 
 SCRIPT = """
 import asyncio, txraft
+from txraft.sessions.comparisons import Activate
 async def main():
     async with txraft.serve(Bank, data_dir="data", rpc_port={}, client_port={}, http_server_port=None) as server:
-        probing = server.node.kept_code.probe(server.node.machine.code.fingerprint)
+        probing = server.node.kept_code.probe(Activate(server.node.machine.code.fingerprint, dict(), 1))
         await probing.addErrback(lambda failure: print(failure.value)).asFuture(asyncio.get_running_loop())
 asyncio.run(main())
 """

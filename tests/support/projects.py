@@ -10,6 +10,7 @@ import textwrap
 import txraft
 from tests.support.processes import free_ports
 from txraft.node.deployments.kept_code import Replay
+from txraft.sessions.comparisons import Activate
 
 
 def bank(body="self.total += amount", top="", version=1):
@@ -68,11 +69,15 @@ async def outcome(deferred):
     return await asyncio.wait_for(deferred.asFuture(asyncio.get_running_loop()), 60)
 
 
+def entry_of(fingerprint, **fields):
+    return Activate(fingerprint, {}, 1, **fields)
+
+
 def order_for(node, fingerprint, snapshot=None):
     """Return the order and the runs that lead from a snapshot to the state that a node has now."""
     meta = node.snapshots.describe()
     first_index = snapshot.meta.last_index + 1 if snapshot else 1
-    return Replay(fingerprint, snapshot, meta), [*node.raft.log.runs(first_index, meta.last_index + 1)]
+    return Replay(entry_of(fingerprint), snapshot, meta), [*node.raft.log.runs(first_index, meta.last_index + 1)]
 
 
 async def replayed(node, order, runs):

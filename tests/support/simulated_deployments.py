@@ -51,14 +51,15 @@ class KeptCode:
         self.copies, self.problem, self.replays = {}, "", 0
         self._world, self._name, self.fatal_index = world, name, 0
 
-    def has(self, fingerprint):
-        return fingerprint in self.copies
+    def has(self, code):
+        return code.fingerprint in self.copies
 
-    def keep_only(self, fingerprints):
+    def keep_only(self, codes):
+        fingerprints = {each.fingerprint for each in codes}
         own = self._world.codes[self._name]
         self.copies = {key: code for key, code in self.copies.items() if key in fingerprints or code is own}
 
-    def probe(self, fingerprint):
+    def probe(self, code):
         return Deferred.fromCoroutine(self._start())
 
     async def _start(self):
@@ -82,7 +83,7 @@ class KeptCode:
             while (coming := reader.next_sessions()) is not None:
                 sessions.append(await coming)
             reader.close()
-        machine = self._world.new_machine(self._name, self.copies[order.fingerprint])
+        machine = self._world.new_machine(self._name, self.copies[order.code.fingerprint])
         child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
         try:
             state = kept_code.replay(child, order, sessions, chunks, runs, lambda: None)

@@ -21,7 +21,7 @@ from txraft.interfaces import IStateMachine
 from txraft.node.replicas.digests import Digester
 from txraft.node.state import Restoring, State, Unconfirmed
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Report, differing_parts
+from txraft.sessions.comparisons import Activate, Report, differing_parts
 from txraft.user_code.fingerprint import code_of
 
 
@@ -30,14 +30,14 @@ class Replay:
     """
     Instructions for a child process: apply entries with the code that was active at them.
 
-    :ivar fingerprint: of that code.
+    :ivar code: the entry that has activated that code.
     :ivar snapshot: the state before the first entry; None: the initial state.
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
     :ivar expected: this server's last digest among these entries; None if there is none.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
     """
 
-    fingerprint: str
+    code: Activate
     snapshot: Snapshot | None
     meta: SnapshotMeta
     expected: Report | None = None
@@ -55,18 +55,19 @@ class FailedAtEntry(ChildFailed):
 class IKeptCode(Interface):
     """
     The copies of the user's source on one server. A copy has the code of a class, and that of its old classes.
+    `Activate.has_source` says whether a copy has a code. Of several, the one that ran last is tried first.
 
     The Deferreds fail with `ChildFailed` or `StorageError`, whose message tells an operator why. Cancelling one kills
     its child, and leaves nothing behind.
     """
 
-    def has(fingerprint: str) -> bool:
+    def has(code: Activate) -> bool:
         """Return whether a copy has this code. It is called in each tick, so it must not touch the disk."""
 
-    def keep_only(fingerprints: Collection[str]) -> None:
+    def keep_only(codes: Collection[Activate]) -> None:
         """Delete the copies that have none of these codes, in the background. The running code's copy always stays."""
 
-    def probe(fingerprint: str) -> Deferred[None]:
+    def probe(code: Activate) -> Deferred[None]:
         """Fire when a child has imported this code, and has made a machine with it."""
 
     def replay(order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:

@@ -91,7 +91,7 @@ class Replays:
         if active is None or not is_current:
             return
         if state.has_inactive_code and active.fingerprint != self._probed[0]:
-            self._begin_probe(active.fingerprint)
+            self._begin_probe(active)
         if not state.unconfirmed and self.kept is not None:
             self._prune(raft, self.kept, active)
 
@@ -107,17 +107,19 @@ class Replays:
             if child is not None:
                 child.cancel()
 
-    def _begin_probe(self, fingerprint: str) -> None:
+    def _begin_probe(self, code: Activate) -> None:
+        fingerprint = code.fingerprint
+
         def ended(failure: Failure | None) -> None:
             self._probe, self._probed = None, (fingerprint, failure.getErrorMessage() if failure else "")
 
         if self._probe is not None:
             self._probe.cancel()
-        if self.kept is None or not self.kept.has(fingerprint):
+        if self.kept is None or not self.kept.has(code):
             self._probed = fingerprint, _no_copy(fingerprint)
             return
         self._probed = fingerprint, None
-        self._probe = self.kept.probe(fingerprint)
+        self._probe = self.kept.probe(code)
         self._probe.addBoth(ended)
 
     def _prune(self, raft: Raft, kept: IKeptCode, active: Activate) -> None:
@@ -129,7 +131,7 @@ class Replays:
             return
         self._pruned = first_index, active
         later = [entry for _, entry in unapplied(raft) if isinstance(entry, Activate)]
-        kept.keep_only({each.fingerprint for each in (*self._codes_from(first_index), *later)})
+        kept.keep_only([*self._codes_from(first_index), *later])
 
     def _codes_from(self, index: int) -> list[Activate]:
         """Return the code that was active at an entry after the state's origin, and each later one."""
@@ -147,7 +149,7 @@ class Replays:
             self.problem = "this server has lost its newest snapshot"
             return
         code, *later = self._codes_from(self._first_change(raft, first_index))
-        if self.kept is None or not self.kept.has(code.fingerprint):
+        if self.kept is None or not self.kept.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
         ends = [each.first_index - 1 for each in later if each.fingerprint != code.fingerprint]
@@ -156,7 +158,7 @@ class Replays:
             last_index = min(last_index, self._stop_index - 1)
         expected = last_own_digest(raft, first_index, last_index)
         meta = self._snapshots.describe(last_index)
-        order = kept_code.Replay(code.fingerprint, snapshot, meta, expected, ignores_libraries)
+        order = kept_code.Replay(code, snapshot, meta, expected, ignores_libraries)
         _log.info(
             "no running server has a confirmed state, so the kept code {code} replays the entries {first} to {last}",
             code=code.fingerprint,

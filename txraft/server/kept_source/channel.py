@@ -17,6 +17,7 @@ import msgspec
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.node.deployments.kept_code import Replay
+from txraft.sessions.comparisons import Activate
 
 PIECE_BYTES = 256 << 10
 STEP = 16
@@ -55,7 +56,7 @@ class Job(msgspec.Struct):
     :ivar order: the replay; None: only make the machine, to test the copy.
     """
 
-    fingerprint: str
+    code: Activate
     order: Replay | None
 
 

@@ -85,11 +85,11 @@ class _Child:
     def work(self) -> None:
         job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
         self._begin("it was checked")
-        manifest = self._unpack(job.fingerprint)
+        manifest = self._unpack(job.code.fingerprint)
         self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
         self._begin("it was imported")
         Shadow(manifest, self._scratch, self._alive, self.give_up).install()
-        machine = self._make(manifest, job.fingerprint)
+        machine = self._make(manifest, job.code.fingerprint)
         if job.order is not None:
             self._replay(machine, job.order)
         self._send(Kind.END)

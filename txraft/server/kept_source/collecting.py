@@ -72,6 +72,7 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         files={name: each.relative_path for name, each in sorted(source.modules.items()) if reference},
         home=(files[0].name, files[0].path),
         absent=sorted(source.absent),
+        further={code.fingerprint: code.further for code in codes},
     )
     return manifest, source
 

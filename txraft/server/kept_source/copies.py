@@ -21,6 +21,7 @@ import attrs
 import msgspec
 
 from txraft.errors import StorageError
+from txraft.sessions.comparisons import Activate
 from txraft.storage.files import Syncs, closing_handle, make_directory
 from txraft.user_code.fingerprint import Module, Recipe
 
@@ -29,10 +30,9 @@ SCRATCH = "scratch-"
 """Begins the name of a file that is being written, and of a directory into which a child has unpacked a copy."""
 
 FORMAT = 1
-MAX_ALIKE = 4
-"""
-The most copies with the same fingerprints. Without a limit, a program in a crash loop could add one at each start.
-"""
+
+Sources = dict[str, dict[str, str]]
+"""The codes in a copy: `Code.further`, by fingerprint."""
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -59,6 +59,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar files: the path in the zip file of each module.
     :ivar home: the name and the original path of the machine's module.
     :ivar absent: names in import statements that were no modules.
+    :ivar further: see `Sources`. A copy of release 0.5 has none.
     """
 
     format: int
@@ -70,6 +71,12 @@ class Manifest(msgspec.Struct, frozen=True):
     files: dict[str, str]
     home: tuple[str, str]
     absent: list[str]
+    further: Sources = {}
+
+    @property
+    def sources(self) -> Sources:
+        """Each code in the copy."""
+        return {fingerprint: self.further.get(fingerprint, {}) for fingerprint in self.codes}
 
 
 @attrs.frozen
@@ -79,7 +86,11 @@ class Copy:
     path: str
     number: int
     digest: str
-    fingerprints: frozenset[str]
+    sources: Sources
+
+    def has(self, code: Activate) -> bool:
+        """Return whether this copy has the source of a code."""
+        return any(code.has_source(*each) for each in self.sources.items())
 
 
 def module_at(name: str, path: str, data: bytes = b"") -> Module:
@@ -114,11 +125,11 @@ def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
         raise StorageError(f"{path} can't be read: {error}") from error
 
 
-def superfluous(copies: Sequence[Copy], fingerprints: Collection[str]) -> list[Copy]:
+def superfluous(copies: Sequence[Copy], codes: Collection[Activate]) -> list[Copy]:
     """Return the copies that aren't needed for these codes. For each code, the first and the last copy stay."""
     needed = []
-    for fingerprint in fingerprints:
-        having = [copy for copy in copies if fingerprint in copy.fingerprints]
+    for code in codes:
+        having = [copy for copy in copies if copy.has(code)]
         needed += having[:1] + having[-1:]
     return [copy for copy in copies if copy not in needed]
 
@@ -136,12 +147,12 @@ class Folder:
         for name, number, digest in self._names():
             path = os.path.join(self.path, name)
             try:
-                copies.append(Copy(path, number, digest, frozenset(read(path)[0].codes)))
+                copies.append(Copy(path, number, digest, read(path)[0].sources))
             except StorageError as error:
                 problems.append(str(error))
         return copies, problems
 
-    def store(self, data: bytes, fingerprints: frozenset[str], copies: Sequence[Copy]) -> list[Copy]:
+    def store(self, data: bytes, sources: Sources, copies: Sequence[Copy]) -> list[Copy]:
         """
         Make a copy durable as the newest one. Return all copies, beginning with the one that has these codes.
 
@@ -149,13 +160,11 @@ class Folder:
         :raises StorageError: nothing was added.
         """
         digest = hashlib.sha256(data).hexdigest()[:16]
-        alike = [copy for copy in copies if copy.fingerprints == fingerprints]
+        alike = [copy for copy in copies if copy.sources == sources]
         same = next((copy for copy in alike if copy.digest == digest), None)
-        if same is None and len(alike) >= MAX_ALIKE:
-            return [alike[0], *(copy for copy in copies if copy is not alike[0])]
         number = max((number for _, number, _ in self._names()), default=0)
         number += same is None or same.number != number
-        made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, fingerprints)
+        made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
         try:
             make_directory(self._files, self._syncs, self.path)
             self._files.rename(same.path if same else self._write(data), made.path)
@@ -166,7 +175,10 @@ class Folder:
         self._syncs.directory_of(self.path)
         # Delete older files with this hash. They are damaged, and the new file replaces them.
         self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
-        return [made, *(copy for copy in copies if copy.digest != digest)]
+        # A program in a crash loop may add a copy at each start. No code needs those between the first and the last.
+        between = [copy for copy in alike[:-1] if copy is not same]
+        self.delete(copy.path for copy in between)
+        return [made, *(copy for copy in copies if copy.digest != digest and copy not in between)]
 
     def _write(self, data: bytes) -> str:
         path = os.path.join(self.path, f"{SCRATCH}new")

@@ -23,10 +23,11 @@ from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snaps
 from txraft.server.kept_source import channel, copies
 from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.collecting import codes_of, collect
-from txraft.server.kept_source.copies import Copy, Folder
+from txraft.server.kept_source.copies import Copy, Folder, Sources
 from txraft.server.kept_source.late_imports import LateImports
 from txraft.server.kept_source.process import Process
 from txraft.server.plan import Plan
+from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.writer import WriterThread
 from txraft.util.clock import Periodic
@@ -45,7 +46,7 @@ def around_node(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any
         return [], []
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
     data = copies.pack(manifest, source.modules.values())
-    kept = KeptSource(reactor, plan.config, data, frozenset(manifest.codes), lambda: node.failure is None)
+    kept = KeptSource(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
     node.kept_code = kept
     return [LateImports(source)], [kept]
 
@@ -55,15 +56,15 @@ class KeptSource(MultiService):
     """
     See `IKeptCode`. It starts after the node, which locks the data directory, and in the same turn of the reactor.
 
-    :param data: this start's copy, which has these `fingerprints`.
+    :param data: this start's copy, which has these `sources`.
     :param may_write: returns False if the node has failed, and may have given up its lock.
     """
 
     def __init__(
-        self, reactor: Any, config: Config, data: bytes, fingerprints: frozenset[str], may_write: Callable[[], bool]
+        self, reactor: Any, config: Config, data: bytes, sources: Sources, may_write: Callable[[], bool]
     ) -> None:
         super().__init__()
-        self._reactor, self._data, self._fingerprints, self._may_write = reactor, data, fingerprints, may_write
+        self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
         self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
         # twistd may change the directory later.
@@ -84,7 +85,7 @@ class KeptSource(MultiService):
         if self._may_write():
             self._folder.tidy()
             try:
-                self._stored(self._folder.store(self._data, self._fingerprints, known))
+                self._stored(self._folder.store(self._data, self._sources, known))
             except StorageError as error:
                 _log.warn(
                     "the copy of this code can't be stored: {error}. Until it can, a crash followed by a change of "
@@ -124,7 +125,7 @@ class KeptSource(MultiService):
         if own in present:
             return present, own
         try:
-            present = self._folder.store(self._data, self._fingerprints, present)
+            present = self._folder.store(self._data, self._sources, present)
         except StorageError:
             return present, None
         return present, present[0]
@@ -134,15 +135,15 @@ class KeptSource(MultiService):
             _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
         self._is_busy, (self._copies, self._own) = False, found
 
-    def has(self, fingerprint: str) -> bool:
+    def has(self, code: Activate) -> bool:
         """See `IKeptCode`."""
-        return any(fingerprint in copy.fingerprints for copy in self._known())
+        return any(copy.has(code) for copy in self._known())
 
-    def keep_only(self, fingerprints: Collection[str]) -> None:
+    def keep_only(self, codes: Collection[Activate]) -> None:
         """See `IKeptCode`. Of several copies with a code, the oldest and the newest stay."""
         if not self.running or not self._may_write():
             return
-        if doomed := [copy for copy in copies.superfluous(self._known(), fingerprints) if copy != self._own]:
+        if doomed := [copy for copy in copies.superfluous(self._known(), codes) if copy != self._own]:
             self._forget(doomed)
             # Forget them again after the deletion, since a check that is under way may still report them.
             self._disk.run(self._folder.delete, [copy.path for copy in doomed]).addCallback(
@@ -154,17 +155,17 @@ class KeptSource(MultiService):
 
     # -- the children
 
-    def probe(self, fingerprint: str) -> Deferred[None]:
+    def probe(self, code: Activate) -> Deferred[None]:
         """See `IKeptCode`."""
 
         async def wait(process: Process) -> None:
             await process.receive()
 
-        return self._begin(Job(fingerprint, None), wait)
+        return self._begin(Job(code, None), wait)
 
     def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
         """See `IKeptCode`."""
-        return self._begin(Job(order.fingerprint, order), lambda process: _replay(process, order, runs, store), runs)
+        return self._begin(Job(order.code, order), lambda process: _replay(process, order, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
         def ended(result: Any) -> Any:
@@ -178,19 +179,20 @@ class KeptSource(MultiService):
     async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]) -> R:
         """Return the result with the first copy that works. :raises ChildFailed: why the newest one has failed."""
         failures: list[ChildFailed] = []
-        for copy in [copy for copy in self._known() if job.fingerprint in copy.fingerprints]:
+        fingerprint = job.code.fingerprint
+        for copy in [copy for copy in self._known() if copy.has(job.code)]:
             process = Process(self._reactor, copy.path, self._search_path, self._silence_s)
             try:
                 await process.start(job)
                 return await talk(process)
             except FailedAtEntry as error:
-                why = f"the copy of code {job.fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
+                why = f"the copy of code {fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
                 failures.append(FailedAtEntry(why, error.raised, error.index))
             except ChildFailed as error:
-                failures.append(ChildFailed(f"the copy of code {job.fingerprint} can't run: {error}", error.raised))
+                failures.append(ChildFailed(f"the copy of code {fingerprint} can't run: {error}", error.raised))
             finally:
                 self._close(process)
-        raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {job.fingerprint}")
+        raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {fingerprint}")
 
     def _close(self, process: Process) -> None:
         self._closing.add(closed := process.close())
