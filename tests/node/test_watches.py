@@ -20,12 +20,9 @@ class Server:
         self.state = 0
         self.query_s = query_s
         self.asked: list[bytes] = []
-        self.raft = SimpleNamespace(applied_index=0)
+        self.raft = self.live = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
         self.watches = Watches(self, self.query, self.read, None)  # type: ignore[arg-type]
-
-    def live_raft(self) -> Any:
-        return self.raft
 
     def read(self) -> Deferred[Any]:
         self.confirmations.append(Deferred())

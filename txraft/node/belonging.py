@@ -285,7 +285,7 @@ class Belonging:
         """
         us = self._server.identity.server_id
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
-        if is_alone and self._server.live_raft() is not None:
+        if is_alone and self._server.live is not None:
             error = OutdatedData(
                 f"{claimant} belongs to a cluster in which {us} has another data directory. So {us} has lost its data, "
                 "and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what clients "

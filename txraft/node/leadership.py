@@ -177,7 +177,7 @@ class Succession:
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: be no successor from now on, and transfer the leadership. Never fails."""
-        self._is_leaving, raft = True, self._server.live_raft()
+        self._is_leaving, raft = True, self._server.live
         if raft is None or self._server.phase is not Phase.RUNNING:
             return succeed(None)
         self._tell(raft, self._clock.seconds())
@@ -198,7 +198,7 @@ class Succession:
     @property
     def is_ready(self) -> bool:
         """Whether this server reports that it could lead: it can serve, has caught up, and isn't stopping."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         return raft is not None and raft.readiness is Readiness.READY
 
     def step_aside(self, why: str) -> None:
@@ -211,7 +211,7 @@ class Succession:
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
         """Return a sentence for the operator if a transfer to this server won't last; else an empty list."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None or not isinstance(leader := raft.role, Leader):
             return []
         peer = leader.progress.get(server_id)
@@ -228,7 +228,7 @@ class Succession:
 
     def reasons(self) -> Iterator[Reason]:
         """Report servers that replay, and a recent transfer away from a slow leader. See `RaftNode.checks`."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return
         if self._server.is_replaying and raft.is_restored and raft.leader_id is not None:

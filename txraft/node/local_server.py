@@ -33,7 +33,7 @@ class LocalServer:
     """
     This server, as its components see it. They know nothing else of `RaftNode`.
 
-    :ivar live: see `live_raft`.
+    :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas.comparison`.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
         has replaced its state. See `txraft.node.leadership`.
@@ -79,10 +79,6 @@ class LocalServer:
         self.phase = max(self.phase, phase)
         self.live = self.raft if self.phase in (Phase.RUNNING, Phase.DRAINING) else None
 
-    def live_raft(self) -> Raft | None:
-        """Return the core while this server may act, which is from the start until it closes or fails; else None."""
-        return self.live
-
     def arm_flush(self) -> None:
         """Flush at the end of this reactor turn."""
         if not self.is_flush_armed and self.raft is not None:
@@ -103,7 +99,7 @@ class LocalServer:
         only every 320 ms.
         """
         if self.clock.seconds() - began > self.settings.tick_s / 2:
-            raft = self.live_raft()
+            raft = self.live
             if raft is not None and isinstance(raft.role, Leader):
                 raft.role.send_heartbeat()
                 self.arm_flush()

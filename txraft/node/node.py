@@ -236,8 +236,12 @@ class RaftNode(Service):
         """See `advertise`."""
         return self._server.addresses
 
+    def live_raft(self) -> Raft | None:
+        """Return the core while this server may act, which is from the start until it closes or fails; else None."""
+        return self._server.live
+
     arm_flush, on_failure = _internal(LocalServer.arm_flush), _internal(LocalServer.on_failure)
-    live_raft, leadership = _internal(LocalServer.live_raft), _internal(LocalServer.leadership)
+    leadership = _internal(LocalServer.leadership)
     not_leader, forward_deadline = _internal(LocalServer.not_leader), _internal(LocalServer.forward_deadline)
 
     # -- proposals
@@ -476,7 +480,7 @@ class RaftNode(Service):
 
     def send_report(self, payload: bytes) -> None:
         """Send a `Report` to the members that understand it. It is lost if a link is down."""
-        raft, known = self._server.live_raft(), self._transport.identities()
+        raft, known = self._server.live, self._transport.identities()
         if raft is None:
             return
         for server_id in raft.membership.members:
@@ -564,7 +568,7 @@ class RaftNode(Service):
         Service.stopService(self)
         if self._server.phase is Phase.NEW:
             return succeed(None)
-        if self._server.live_raft() is None:
+        if self._server.live is None:
             return self._close()
         self._server.enter(Phase.DRAINING)
         drained = self._within_timeout(self._drained)
@@ -689,7 +693,7 @@ class RaftNode(Service):
         self._flush(self._links.introduce)
 
     def _tick(self) -> None:
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None or self.belonging is None:
             return
         self._schedule_tick()
@@ -833,7 +837,7 @@ class RaftNode(Service):
     def _not_written(self, failure: Failure) -> None:
         if failure.check(NoSpace) is None:
             self._server.on_failure(failure)
-        elif (raft := self._server.live_raft()) is not None:
+        elif (raft := self._server.live) is not None:
             # Not a flush now: it would write the term again at once, and fail again.
             raft.write_refused()
 

@@ -323,7 +323,7 @@ class Deployments:
 
         The last server with the active code stops taking commands, and lets another server confirm its state.
         """
-        raft, now = self._server.live_raft(), self._clock.seconds()
+        raft, now = self._server.live, self._clock.seconds()
         if not self.is_leaving:
             self.is_leaving, self._leaves_at = True, now + 2 * self._server.settings.heartbeat_rate / 1000
         if raft is None or self._table.code is None:
@@ -439,7 +439,7 @@ class Deployments:
 
         :param spare: how many may fail as far as Raft is concerned.
         """
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None or self._table.code is None:
             return spare, []
         facts = self._facts(raft)
@@ -453,7 +453,7 @@ class Deployments:
 
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`."""
-        raft, state, active = self._server.live_raft(), self._state, self._table.code
+        raft, state, active = self._server.live, self._state, self._table.code
         if self._changed_past:
             yield Reason("past_changed", self._changed_past)
         if raft is None or not self.is_enabled or self._server.is_replaying or raft.leader_id is None:

@@ -320,7 +320,7 @@ class Migrations:
 
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`. Only a failure counts for the verdict, since a rollout waits for "healthy"."""
-        raft, switching = self._server.live_raft(), self._switching
+        raft, switching = self._server.live, self._switching
         if raft is None or switching is None or not raft.is_restored:
             return
         if switching.pending_index:

@@ -59,7 +59,7 @@ class Stopping:
             _log.warn("cannot note that this server has stopped in order: {why}", why=error)
 
     async def _save_state(self) -> None:
-        raft, state, settings = self._server.live_raft(), self._state, self._server.settings
+        raft, state, settings = self._server.live, self._state, self._server.settings
         if raft is None or state.code is None or not raft.is_restored:
             return
         self._deployments.is_leaving = True
@@ -81,12 +81,12 @@ class Stopping:
                     return
             except Exception as error:
                 # The machine may raise anything.
-                if not isinstance(error, Refusal) or self._server.live_raft() is not None:
+                if not isinstance(error, Refusal) or self._server.live is not None:
                     _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
                 return
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
         clock = self._server.clock
         deadline = clock.seconds() + limit_s
-        while self._server.live_raft() is not None and clock.seconds() < deadline and not is_done():
+        while self._server.live is not None and clock.seconds() < deadline and not is_done():
             await deferLater(clock, self._server.settings.tick_s)

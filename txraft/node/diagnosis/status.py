@@ -240,7 +240,7 @@ class Inspector:
 
     def glance(self) -> object:
         """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
-        server, raft = self.server, self.server.live_raft()
+        server, raft = self.server, self.server.live
         if raft is None:
             return None
         links = [*map(server.transport.link_status, raft.membership.members)]

@@ -82,7 +82,7 @@ class Rebuilder:
 
     async def _save(self, offer: Snapshot, key: tuple[int, int]) -> None:
         archive: Any = ISnapshotArchive(self._store, None)
-        raft = self._server.live_raft()
+        raft = self._server.live
         if archive is None or raft is None or key == self._saved:
             return
         if self._clock.seconds() < self._retry_at:
@@ -136,7 +136,7 @@ class Rebuilder:
             # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
             await self._store.check(snapshot)
             raise
-        raft, index = self._server.live_raft(), snapshot.meta.last_index
+        raft, index = self._server.live, snapshot.meta.last_index
         # A newer snapshot may have come meanwhile.
         if raft is not None and index > self._state.origin and index >= raft.log.base_index and is_needed():
             raft.rewind(index)

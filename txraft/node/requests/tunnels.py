@@ -181,7 +181,7 @@ class Tunnel:
 
 
 def _is_linked(server: LocalServer, peer_id: str) -> bool:
-    return server.live_raft() is not None and server.transport.link_status(peer_id) == "connected"
+    return server.live is not None and server.transport.link_status(peer_id) == "connected"
 
 
 def _is_too_old(server: LocalServer, peer_id: str) -> bool:
@@ -190,7 +190,7 @@ def _is_too_old(server: LocalServer, peer_id: str) -> bool:
 
 
 def _send(server: LocalServer, peer_id: str, frame: _Frame) -> None:
-    if server.live_raft() is not None and not _is_too_old(server, peer_id):
+    if server.live is not None and not _is_too_old(server, peer_id):
         server.transport.send(peer_id, Report(FRAME + msgspec.msgpack.encode(frame)))
         server.transport.flush()
 
@@ -213,12 +213,12 @@ class Tunnels:
     @property
     def are_usable(self) -> bool:
         """Whether this server has links. One that stops has them while it answers pending requests."""
-        return self._server.live_raft() is not None
+        return self._server.live is not None
 
     @property
     def other_leader_id(self) -> str | None:
         """The leader, unless that is this server or unknown."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         return None if raft is None or raft.leader_id == raft.server_id else raft.leader_id
 
     def is_too_old(self, peer_id: str) -> bool:

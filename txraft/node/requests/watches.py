@@ -128,7 +128,7 @@ class Watches:
 
         :param is_news: whether the caller wants this answer.
         """
-        raft = self._server.live_raft()
+        raft = self._server.live
         assert raft is not None
         waiter: Deferred[Any] = Deferred(partial(self._forget, request))
         self._add(waiter, _Watch(request, is_news, raft.applied_index if index is None else index, raft.applied_index))
@@ -141,7 +141,7 @@ class Watches:
             self._slow[watch.request].watches[waiter] = watch
             return
         self.waiting[waiter] = watch
-        if (raft := self._server.live_raft()) is not None and watch.index < raft.applied_index:
+        if (raft := self._server.live) is not None and watch.index < raft.applied_index:
             self.waiting.move_to_end(waiter, last=False)
             self.note(raft.applied_index)
 
@@ -161,7 +161,7 @@ class Watches:
     def _evaluate(self) -> None:
         """Evaluate queries for one slice."""
         self._evaluation = None
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return
         began = now = self._clock.seconds()

@@ -120,7 +120,7 @@ class SnapshotKeeper:
         self._store: ISnapshotStore = log_store.snapshots
         store, clock = self._store, server.clock
         self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
-        self.receiver = SnapshotReceiver(store, state, clock, server.live_raft, self._install, server.fail_with)
+        self.receiver = SnapshotReceiver(store, state, clock, lambda: server.live, self._install, server.fail_with)
         self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()
@@ -140,7 +140,7 @@ class SnapshotKeeper:
             prepared.addCallback(self._start_from).addErrback(self._server.on_failure)
 
     def _start_from(self, restore: Restore) -> None:
-        raft = self._server.live_raft()
+        raft = self._server.live
         # A leader may have sent a newer snapshot meanwhile. Then the machine has that one's state.
         if raft is not None and not raft.is_restored:
             self.become(restore)
@@ -225,7 +225,7 @@ class SnapshotKeeper:
 
         Fails with `SnapshotRefused`, or with the error that ended the attempt. The server goes on in both cases.
         """
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
         if not raft.is_restored:
@@ -255,7 +255,7 @@ class SnapshotKeeper:
 
     def describe(self, index: int = 0) -> SnapshotMeta:
         """Return the metadata for a snapshot of the present state, or for one that ends at an earlier `index`."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
         # The key-value store has no active code, so its own version shows the level.
@@ -294,7 +294,7 @@ class SnapshotKeeper:
             if is_needed:
                 self._take_in_time()
 
-        if self._server.live_raft() is None:
+        if self._server.live is None:
             return succeed(None)
         # If the directory of the snapshots can't be used, the next snapshot says so.
         return self._log_store.restore_files().addCallbacks(take_if, lambda _: None)
@@ -307,7 +307,7 @@ class SnapshotKeeper:
 
         :param restore: makes the snapshot the state; None if this server has all entries of the snapshot.
         """
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return
         try:
@@ -349,7 +349,7 @@ class SnapshotKeeper:
             # That snapshot had begun before the entry was applied. Take another.
             snapshot = yield self.take()
         assert snapshot.meta.last_index >= at_least, (snapshot.meta.last_index, at_least)
-        if self._server.live_raft() is None:
+        if self._server.live is None:
             raise SnapshotRefused("this server is stopping")
         if self._server.is_quarantined:
             raise SnapshotRefused("the state of this server differs from the others'; back up another server")
@@ -368,7 +368,7 @@ class SnapshotKeeper:
 
     def when_applied(self, index: int) -> Deferred[None]:
         """Fire when this entry is applied. Fails with `SnapshotRefused` after `APPLIED_WITHIN_S`."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
         if raft.applied_index >= index:
@@ -380,7 +380,7 @@ class SnapshotKeeper:
         return reached
 
     def _give_up(self, index: int) -> None:
-        raft = self._server.live_raft()
+        raft = self._server.live
         applied_index = raft.applied_index if raft is not None else 0
         why = f"entry {index} was not applied within {APPLIED_WITHIN_S:.0f} s; this server has applied {applied_index}"
         self._end_waiters(lambda waiter: waiter.index == index, SnapshotRefused(why))
@@ -400,7 +400,7 @@ class SnapshotKeeper:
 
     def status(self) -> SnapshotsStatus:
         """Return what snapshots there are, and which are on their way."""
-        raft, kept = self._server.live_raft(), self._store.kept()
+        raft, kept = self._server.live, self._store.kept()
         newest = kept[0] if kept else None
         return SnapshotsStatus(
             index=newest.meta.last_index if newest else 0,

@@ -75,7 +75,7 @@ class Purger:
 
     def _trusted_raft(self) -> Raft:
         """:raises SnapshotRefused: this server's state may be wrong, so its past may be needed."""
-        raft = self._server.live_raft()
+        raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
         if self._server.is_quarantined:
