@@ -33,6 +33,8 @@ class LocalServer:
     """
     This server, as its components see it. They know nothing else of `RaftNode`.
 
+    Each flag has one component that writes it.
+
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
     :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas.comparison`.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
@@ -64,6 +66,7 @@ class LocalServer:
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
         self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
         self.found_level = Level.V0_1
+        self._time_holds: dict[object, bool] = {}
 
     @property
     def can_serve(self) -> bool:
@@ -78,6 +81,11 @@ class LocalServer:
         """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
         self.phase = max(self.phase, phase)
         self.live = self.raft if self.phase in (Phase.RUNNING, Phase.DRAINING) else None
+
+    def hold_time(self, raft: Raft, component: object, is_held: bool) -> None:
+        """Say whether a component needs the cluster's clock to stand still. The clock runs while no component does."""
+        self._time_holds[component] = is_held
+        raft.holds_time = any(self._time_holds.values())
 
     def arm_flush(self) -> None:
         """Flush at the end of this reactor turn."""

@@ -173,6 +173,7 @@ class RaftNode(Service):
             self.replicas, self.deployments, self.succession,
         )  # fmt: skip
         self.read_each = self._intake.read_each
+        self._wire()
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
         self._failed: Deferred[FatalError] = Deferred()
@@ -181,7 +182,6 @@ class RaftNode(Service):
         """Create the components for slow queries, watches and stale reads."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
-        self._reads.finish = slow.finish
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
@@ -192,9 +192,7 @@ class RaftNode(Service):
         server, state, store = self._server, self._state, self._store
         self.upgrades = upgrades = Upgrades(server, self.machine)
         self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
-        self._forwarder.is_too_early = self.keyed.is_too_early
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
-        snapshots.on_restored = self._restored
         self.purger = Purger(server, snapshots, store, self.catch_up)
         propose, end_reads = self.propose_check_entry, self.end_reads
         self.replicas = replicas = Replicas(
@@ -206,14 +204,28 @@ class RaftNode(Service):
         self.migrations = Migrations(server, state, upgrades, snapshots, forker)
         self._stopping = Stopping(server, state, store, snapshots, deployments)
         self.succession = Succession(server, state, self.applier, replicas.quarantined, self._transfer)
+        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, deployments.codes)
+        self.checks: list[Check] = self.inspector.checks
+
+    def _wire(self) -> None:
+        """Let each component call those that were created after it. No component sets a callback of another one."""
+        snapshots, replicas, deployments = self.snapshots, self.replicas, self.deployments
+        self._reads.finish = self.slow_queries.finish
+        self._forwarder.is_too_early = self.keyed.is_too_early
+        snapshots.on_restored = self._restored
+        snapshots.is_rebuilding = lambda: bool(replicas.rebuild_index)
+        snapshots.receiver.is_wanted = replicas.wants
+        snapshots.receiver.offered = lambda: self.belonging.store_id() if self.belonging else None
+        snapshots.receiver.before_receiving = replicas.before_receiving
+        replicas.witnesses = deployments.witnesses
+        replicas.on_compared = deployments.note
+        self._replays.on_other_libraries = deployments.warn_of_libraries
         self.succession.preferred += (
             deployments.serving,
             deployments.confirmed,
             deployments.with_majority,
             replicas.sources,
         )
-        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, deployments.codes)
-        self.checks: list[Check] = self.inspector.checks
         self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
 
     @property
@@ -526,7 +538,6 @@ class RaftNode(Service):
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             belonging = Belonging(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
-            self.snapshots.receiver.offered = belonging.store_id
             self._peer_disks = PeerDisks(raft)
             self._transport.set_history(
                 # Without syncs, a power failure loses data, which the operator has accepted.

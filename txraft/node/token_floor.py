@@ -35,7 +35,8 @@ class TokenFloor:
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
         if is_reborn and is_alone and self._machine.has_counters:
-            self._server.may_owe_floor = raft.holds_time = raft.holds_votes = True
+            self._server.may_owe_floor = raft.holds_votes = True
+            self._server.hold_time(raft, self, True)
 
     def propose(self, leader: Leader) -> None:
         """Append the entry if it is due, and let the cluster go on. Call this when the leader may append commands."""
@@ -45,4 +46,5 @@ class TokenFloor:
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
             leader.append_unreserved(EntryKind.COMMAND, entry)
             self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
-        server.may_owe_floor = raft.holds_time = raft.holds_votes = False
+        server.may_owe_floor = raft.holds_votes = False
+        server.hold_time(raft, self, False)

@@ -55,8 +55,6 @@ class Deployments:
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self._standings = state.sessions.comparisons, Standings(server)
-        replicas.witnesses, replays.on_other_libraries = self._witnesses, lambda: self._warn(texts.OTHER_LIBRARIES)
-        replicas.on_compared = self.note
         self._served_index = self._accepted_index = self._wanted_index = 0
         self._waited_s = self._leaves_at = self._look_at = 0.0
         self._served_under: Activate | None = None
@@ -178,7 +176,7 @@ class Deployments:
         """Whether this server asks for the leader's snapshot as soon as its state differs."""
         return self._is_new or self._is_accepted
 
-    def _witnesses(self, raft: Raft) -> list[str]:
+    def witnesses(self, raft: Raft) -> list[str]:
         """Return the other members that are up, and have a confirmed state."""
         return [server_id for server_id, each in self._standings.others(raft).items() if each.is_confirmed]
 
@@ -227,7 +225,7 @@ class Deployments:
             self._take(rules.next_step(facts), leader, facts)
         may, held, was_on_standby = MAY[rules.stage_of(facts)], server.holds_commands, server.is_on_standby
         server.holds_commands = not (may.append and leader is not None and facts.is_current)
-        raft.holds_time = server.holds_commands or not may.count_time or server.may_owe_floor
+        server.hold_time(raft, self, server.holds_commands or not may.count_time)
         server.is_on_standby, server.is_unconfirmed = not may.serve, not may.lead
         self.is_busy = server.is_on_standby or (server.holds_commands and leader is not None)
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST
@@ -302,7 +300,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self._witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
+        return self.witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
         """Return the servers whose code may become active. Among those of `confirmed`, they should lead."""
@@ -487,6 +485,10 @@ class Deployments:
             fatal_index=self._replays.fatal_index,
         )
         return texts.reason_of(facts, found)
+
+    def warn_of_libraries(self) -> None:
+        """Say that the past may have changed, since a child has replayed entries with other libraries than they had."""
+        self._warn(texts.OTHER_LIBRARIES)
 
     def _warn(self, cause: str) -> None:
         self._changed_past = texts.changed_past(cause)

@@ -103,14 +103,12 @@ class Replicas:
         self._rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
         self._snapshots = snapshots
-        snapshots.is_rebuilding = lambda: bool(self.rebuild_index)
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.on_compared: Callable[[Raft], None] = lambda raft: None
         self._confirming: Confirmation | None = None
         self._has_checked_at_once = False
         self._shared: Mapping[str, int] = {}
-        snapshots.receiver.is_wanted, snapshots.receiver.before_receiving = self.wants, self.before_receiving
         self._report: Report | None = None
         self._digesting: Deferred[Any] | None = None
         self._digested_index = 0
