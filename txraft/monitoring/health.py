@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import attrs
 
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
@@ -14,11 +16,12 @@ from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough,
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.status import LINKED, VOTING, MachineStatus
 from txraft.node.diagnosis.why import silent_voters
+from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.seams import LinkDiagnosis, LinkState
 
-FRESH_S = 3.0
-"""A peer's report counts for this long. Peers send one each second."""
+_KIND = NoticeKind(b"", Level.V0_3, repeat_s=math.inf, decode=reports.decode, encode=reports.encode)
+"""A report needs no repetition, since each sample of `Monitor` is news."""
 
 MANY_LEADERS = 6
 """So many leaders within a minute are a problem. A rolling restart has fewer."""
@@ -95,13 +98,13 @@ class Health:
     ) -> None:
         """:param warnings: returns sentences about this server's certificate, or its ports without encryption."""
         self.node = node
+        self.notices = Notices(node.inspector.server, _KIND)
         self.own = ServerReport()
         self.leaders: ServerReport | None = None
         self.load: tuple[float, float | None] = 0.0, None
         self._seconds = seconds
         self._warnings = warnings
         self._began = self._looked = seconds()
-        self._received: dict[str, tuple[float, ServerReport]] = {}
         self._last_reports: dict[str, ServerReport] = {}
         self._known: dict[str, ServerReport] = {}
         """The reports that the last look has judged."""
@@ -124,17 +127,16 @@ class Health:
         if report.failure or report.findings or report.down:
             self._calm = None
         if not report.failure:
-            self._received[sender] = self._seconds(), report
+            self.notices.keep(sender, report)
 
     def look(self) -> ClusterHealth:
         """Return how the cluster is now. Cheap. Works in every phase."""
         (status, reasons), now = self.node.inspector.inspect(), self._seconds()
         own_id = status.server_id
         linked = {member.server_id for member in status.members if member.link == "connected"}
-        self._received = {
-            sender: found for sender, found in self._received.items() if sender in linked and now - found[0] < FRESH_S
-        }
-        known = {sender: report for sender, (_, report) in self._received.items()}
+        for sender in self.notices.heard.keys() - linked:
+            self.notices.keep(sender, None)
+        known = self.notices.fresh()
         self._note_leader(status, known.get(status.leader_id or ""), now)
         self.own = known[own_id] = self._report(status, reasons, now)
         self._looked = now

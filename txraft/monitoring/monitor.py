@@ -93,7 +93,6 @@ class Monitor(Periodic):
         self._wall_s = wall_s
         self._last: ClusterHealth | None = None
         self._announced_term = 0
-        self._sent: object = None
         self._logged: object = None
         self._outdated_since: float | None = None
         self._has_failed = False
@@ -115,12 +114,12 @@ class Monitor(Periodic):
     def stopService(self) -> None:
         """Tell the peers that this server stops on purpose."""
         if self.running:
-            self._health.node.send_report(reports.encode(attrs.evolve(self._health.own, is_stopping=True)))
+            self._health.notices.send(attrs.evolve(self._health.own, is_stopping=True))
         super().stopService()
 
     def _send_failure(self, error: BaseException) -> None:
         report = reports.ServerReport(failure=str(error), is_failure_public=not private_in_failure(error))
-        self._health.node.send_report(reports.encode(report))
+        self._health.notices.send(report)
 
     def _look_safely(self) -> None:
         try:
@@ -141,7 +140,7 @@ class Monitor(Periodic):
         elif self._is_settled and self._health.stays_calm():
             return
         health = self._health.look()
-        self._send(is_due)
+        self._send()
         if is_due:
             self._sample()
         for kind, sentence in self._changes(health):
@@ -161,13 +160,11 @@ class Monitor(Periodic):
         writes = applied.count - count
         self._health.load = writes / (now - then), (applied.sum_s - sum_s) / writes if writes else None
 
-    def _send(self, is_due: bool) -> None:
-        """Send this server's report each second, and at once if it has news."""
+    def _send(self) -> None:
+        """Send this server's report with each sample, and at once if it has news."""
         own = self._health.own
         news = own.term, own.leader_id, [*own.down], [finding.code for finding in own.findings]
-        if is_due or news != self._sent:
-            self._sent = news
-            self._health.node.send_report(reports.encode(own))
+        self._health.notices.tell(own, (self._sampled, news))
 
     def _sample(self) -> None:
         report, now = self._health.leaders, self._wall_s()

@@ -67,6 +67,7 @@ from txraft.node.local_server import LocalServer, Phase
 from txraft.node.machine_timers import check_timer
 from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
+from txraft.node.notices import broadcast, peers_with
 from txraft.node.reason import Check, Reason
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
@@ -492,13 +493,7 @@ class RaftNode(Service):
 
     def send_report(self, payload: bytes) -> None:
         """Send a `Report` to the members that understand it. It is lost if a link is down."""
-        raft, known = self._server.live, self._transport.identities()
-        if raft is None:
-            return
-        for server_id in raft.membership.members:
-            if server_id != raft.server_id and server_id in known and known[server_id].level >= Level.V0_3:
-                self._transport.send(server_id, Report(payload))
-        self._transport.flush()
+        broadcast(self._server, payload, peers_with(self._server, Level.V0_3))
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """

@@ -25,11 +25,11 @@ from twisted.python.failure import Failure
 from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.messages import Report
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, ChangeUnderWay
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State
@@ -40,10 +40,8 @@ _log = Logger()
 NOTE = b"\xc0"
 """How the payload of a `Report` begins if it is a `Note`. The monitor's reports are JSON."""
 
-NOTE_S = 0.5
-"""A server repeats its note after this time."""
-SILENCE_S = 3.0
-"""A received note is valid for this long. This also limits how long commands wait for a member that has failed."""
+SILENCE_S = FRESH_S
+"""Commands wait this long for a member that has failed. By then, its last note has expired."""
 MAX_PAUSE_S = 60.0
 """If a member stops during a migration, the leader tries again after 1 s. That pause doubles, up to this limit."""
 MAX_LAG = 1000
@@ -138,7 +136,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     clean_index: int = -1
 
 
-_decode = msgspec.msgpack.Decoder(Note).decode
+_KIND = NoticeKind(NOTE, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Decoder(Note).decode)
 
 
 class Migrations:
@@ -150,24 +148,14 @@ class Migrations:
         self._server, self._clock, self._state = server, server.clock, state
         self._upgrades, self._snapshots, self._forker = upgrades, snapshots, forker
         self._switching: Switching | None = upgrades.switching
-        self._notes: dict[str, tuple[float, Note]] = {}
-        self._sent = -math.inf, Note()
+        self._notes, self._sent = Notices(server, _KIND), Note()
+        self.receive = self._notes.receive
         self._work: _Work | None = None
         self._switched_index = self._announced_index = 0
         self._begin_at, self._pause_s = 0.0, 1.0
         self._pending: tuple[int, float] = 0, 0.0
         """The pending entry, and when this server has applied it."""
         self._logged_problem = ""
-
-    def receive(self, sender: str, payload: bytes) -> bool:
-        """Take the payload of a `Report` if it is a note, and return whether it is one."""
-        if not payload.startswith(NOTE):
-            return False
-        try:
-            self._notes[sender] = self._clock.seconds(), _decode(payload[len(NOTE) :])
-        except (ValueError, RecursionError, msgspec.DecodeError):
-            self._notes.pop(sender, None)
-        return True
 
     def tick(self, raft: Raft) -> None:
         """Do what is due. Call this after each tick."""
@@ -178,7 +166,7 @@ class Migrations:
             self._leave_behind(raft, switching.switched_index)
         if switching.pending_index != self._pending[0]:
             self._note_pending(switching)
-        if not (switching.old_files or switching.pending_index or self._notes):
+        if not (switching.old_files or switching.pending_index or self._notes.heard):
             return
         self._send_note(raft, switching)
         self._announce(raft, switching)
@@ -226,21 +214,14 @@ class Migrations:
         )
 
     def _send_note(self, raft: Raft, switching: Switching) -> None:
-        now, note, transport = self._clock.seconds(), self._own_note(raft, switching), self._server.transport
-        self._notes = {sender: each for sender, each in self._notes.items() if now < each[0] + SILENCE_S}
+        note = self._sent = self._own_note(raft, switching)
         # A server without old classes only answers, so that a cluster without any sends nothing.
-        is_asked = note.asks or note.index or any(each.asks for _, each in self._notes.values())
-        if note == self._sent[1] and now < self._sent[0] + NOTE_S:
-            return
-        self._sent, known = (now, note), transport.identities()
-        for server_id in raft.membership.members if is_asked else ():
-            if server_id != raft.server_id and server_id in known and known[server_id].level >= Level.V0_4:
-                transport.send(server_id, Report(NOTE + msgspec.msgpack.encode(note)))
-        transport.flush()
+        is_asked = note.asks or note.index or any(each.asks for each in self._notes.fresh().values())
+        self._notes.tell(note, note, None if is_asked else ())
 
     def _members(self, raft: Raft) -> dict[str, Note | None]:
         """Return the note of each member; None for one that is silent."""
-        notes = {sender: note for sender, (_, note) in self._notes.items()} | {raft.server_id: self._sent[1]}
+        notes = self._notes.fresh() | {raft.server_id: self._sent}
         return {server_id: notes.get(server_id) for server_id in raft.membership.members}
 
     def _announce(self, raft: Raft, switching: Switching) -> None:

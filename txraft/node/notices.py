@@ -1,0 +1,116 @@
+"""
+Notices: what each member tells the others about itself, such as its health or where it stands in a deployment.
+
+A notice is the payload of a `Report`, and isn't in the log. It may get lost, so a server repeats it. Its sender may
+die, so it expires. Each notice replaces the sender's last one of that kind.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
+
+import attrs
+import msgspec
+
+from txraft.core.levels import Level
+from txraft.core.messages import Report
+from txraft.node.local_server import LocalServer
+
+FRESH_S = 3.0
+"""A received notice is valid for this long."""
+
+_T = TypeVar("_T")
+
+
+@attrs.frozen
+class NoticeKind(Generic[_T]):
+    """
+    How one kind of notice travels.
+
+    :ivar prefix: how its payload begins.
+    :ivar level: only members with this level get it.
+    :ivar repeat_s: a server repeats an unchanged notice after this time.
+    """
+
+    prefix: bytes
+    level: Level
+    repeat_s: float
+    decode: Callable[[bytes], _T | None]
+    encode: Callable[[_T], bytes] = msgspec.msgpack.encode
+
+
+class Notices(Generic[_T]):
+    """
+    The notices of one kind: what this server has heard from the others, and has told them.
+
+    :ivar heard: when each sender's last notice has arrived, and that notice. `fresh` removes the expired ones.
+    """
+
+    def __init__(self, server: LocalServer, kind: NoticeKind[_T]) -> None:
+        self.heard: dict[str, tuple[float, _T]] = {}
+        self._server, self._clock, self._kind = server, server.clock, kind
+        self._told: tuple[float, object] = -math.inf, None
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """Take the payload of a `Report` if it is of this kind, and return whether it is."""
+        if not payload.startswith(self._kind.prefix):
+            return False
+        try:
+            notice = self._kind.decode(payload[len(self._kind.prefix) :])
+        except (ValueError, RecursionError, msgspec.DecodeError):
+            # That is no reason to close a link of Raft.
+            notice = None
+        self.keep(sender, notice)
+        return True
+
+    def keep(self, sender: str, notice: _T | None) -> None:
+        """Replace a sender's notice. With None, nothing is known of that sender."""
+        if notice is None:
+            self.heard.pop(sender, None)
+        else:
+            self.heard[sender] = self._clock.seconds(), notice
+
+    def fresh(self) -> dict[str, _T]:
+        """Return the notices that are still valid, by sender."""
+        oldest, found = self._clock.seconds() - FRESH_S, {}
+        for sender, (at, notice) in [*self.heard.items()]:
+            if at > oldest:
+                found[sender] = notice
+            else:
+                del self.heard[sender]
+        return found
+
+    def tell(self, notice: _T, news: object, peers: Iterable[str] | None = None) -> None:
+        """
+        Send a notice if `news` differs from the last one's, or if a repetition is due.
+
+        :param peers: the receivers; None for all members that know this kind.
+        """
+        now = self._clock.seconds()
+        if news != self._told[1] or now >= self._told[0] + self._kind.repeat_s:
+            self._told = now, news
+            self.send(notice, peers)
+
+    def send(self, notice: _T, peers: Iterable[str] | None = None) -> None:
+        """Send a notice now. See `tell`."""
+        server, kind = self._server, self._kind
+        broadcast(server, kind.prefix + kind.encode(notice), peers_with(server, kind.level) if peers is None else peers)
+
+
+def peers_with(server: LocalServer, level: Level) -> list[str]:
+    """Return the other members that are known to have a level. A server that isn't running has none."""
+    raft, known = server.live, server.transport.identities()
+    if raft is None:
+        return []
+    members = raft.membership.members
+    return [each for each in members if each != raft.server_id and each in known and known[each].level >= level]
+
+
+def broadcast(server: LocalServer, payload: bytes, peers: Iterable[str]) -> None:
+    """Send a `Report` to each of `peers`. It is lost if a link is down."""
+    if server.live is not None:
+        for server_id in peers:
+            server.transport.send(server_id, Report(payload))
+        server.transport.flush()
