@@ -21,6 +21,7 @@ RULES = {
     "_proto": "",
     "util": "",
     "errors": "",
+    "reason_codes": "",
     "user_code": "",
     "machine_extras": "core.levels user_code",
     "core": "",
@@ -35,12 +36,12 @@ RULES = {
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.tcp": "net.addresses",
-    "node": "__version__ compat core errors user_code interfaces machine_extras seams sessions util",
+    "node": "__version__ compat core errors user_code interfaces machine_extras reason_codes seams sessions util",
     "node.forking": "errors",
-    "monitoring": "__version__ compat core interfaces machine_extras seams node util",
+    "monitoring": "__version__ compat core interfaces machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
-    "sessions util",
+    "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.duplicates",
@@ -55,12 +56,12 @@ RULES = {
     "parts.database.operators": "errors parts.database typed",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
     "typed.model.hooks typed.model.parts typed.values.encoding",
-    "kv": "compat.moved errors frontend interfaces net.addresses net.tcp sessions.users",
+    "kv": "compat.moved errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config config_values core errors frontend interfaces kv.options monitoring net node "
-    "parts seams sessions storage testing typed util",
+    "parts reason_codes seams sessions storage testing typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
     "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
     "node.forking parts.database typed util.duplicates",
@@ -73,7 +74,7 @@ RULES = {
     "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors user_code typed",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "
-    "monitoring net node seams storage typed util",
+    "monitoring net node reason_codes seams storage typed util",
     "server.check_config": "core.log errors user_code interfaces node.deployments.texts server.plan sessions "
     "storage typed",
     "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
@@ -82,7 +83,7 @@ RULES = {
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors user_code frontend interfaces "
-    "machine_extras monitoring net node server storage",
+    "machine_extras monitoring net node reason_codes server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins core errors formats interfaces machine_extras net node seams sessions storage "
     "typed",

@@ -10,6 +10,7 @@ from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
+from txraft import reason_codes
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import FatalError, NotLeader, Refusal
 from txraft.frontend.connection import Connection, ConnectionFactory, ConnectionLimits
@@ -252,7 +253,7 @@ class Host(MultiService):
             except Exception as error:
                 name = getattr(check, "__qualname__", type(check).__name__)
                 sentence = f"The plugin's check {name} has failed with {error!r}. Fix the plugin."
-                return [Reason("check_failed", sentence, private=repr(error))]
+                return [Reason(reason_codes.CHECK_FAILED, sentence, private=repr(error))]
             return found
 
         self._node.checks.append(reasons)

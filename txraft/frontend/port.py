@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
 from twisted.internet.task import LoopingCall
 
+from txraft import reason_codes
 from txraft.frontend.connection import VANISHED_S, ConnectionFactory
 from txraft.net.listening import ReservedPort
 from txraft.net.open_files import Peers
@@ -45,7 +46,7 @@ class Port(ReservedPort):
             f"New clients of port {self.listens_on[1]} are refused, because it has reached its limit of {limit} "
             f"connections. Look for a program that leaves them open. Or spread the clients over the servers{more}."
         )
-        return [Reason("connection_limit", sentence)]
+        return [Reason(reason_codes.CONNECTION_LIMIT, sentence)]
 
     def privilegedStartService(self) -> None:
         """Listen on the port."""

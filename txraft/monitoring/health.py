@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import attrs
 
+from txraft import reason_codes
 from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
@@ -176,8 +177,8 @@ class Health:
         """Return why this server can't serve clients; empty if it can. Anybody may ask, so it has no users' data."""
         health = self.look()
         for problem in self.public_verdict().problems if health.verdict.problems else ():
-            is_down = problem.code == "voters_down"
-            if problem.code == "no_majority" or (
+            is_down = problem.code == reason_codes.VOTERS_DOWN
+            if problem.code == reason_codes.NO_MAJORITY or (
                 health.server_id in problem.server_ids and (problem.is_out or is_down)
             ):
                 return problem.sentence
@@ -204,8 +205,8 @@ class Health:
             self._has_caught_up |= raft is not None and raft.log.term(status.applied_index) == status.term
 
     def _report(self, status: NodeStatus, reasons: list[Reason], now: float) -> ServerReport:
-        reasons = [reason for reason in reasons if reason.code != "voters_down"]
-        reasons += [Reason("encryption", _as_sentence(sentence)) for sentence in self._warnings()]
+        reasons = [reason for reason in reasons if reason.code != reason_codes.VOTERS_DOWN]
+        reasons += [Reason(reason_codes.ENCRYPTION, _as_sentence(sentence)) for sentence in self._warnings()]
         down = self._down(status, now)
         if status.leader_id is not None:
             reasons += self._slow_reasons(status, down, now)
@@ -265,14 +266,16 @@ class Health:
             private = why if absence.private else ""
             if member.role in VOTING:
                 sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
-                yield Reason("link_down", sentence, server_id, grace_s=USUAL_WAIT_S, private=private)
+                yield Reason(reason_codes.LINK_DOWN, sentence, server_id, grace_s=USUAL_WAIT_S, private=private)
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."
-                yield Reason("learner_down", sentence, server_id, is_out=True, grace_s=1.0, private=private)
+                yield Reason(reason_codes.LEARNER_DOWN, sentence, server_id, is_out=True, grace_s=1.0, private=private)
         if self._goal is not None and now - self._goal[1] >= USUAL_WAIT_S:
-            yield Reason("lagging", f"This server is {rough(now - self._goal[1])} behind the leader.")
+            yield Reason(reason_codes.LAGGING, f"This server is {rough(now - self._goal[1])} behind the leader.")
         if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:
-            yield Reason("leader_changes", f"There were at least {MANY_LEADERS} elections in the last minute.")
+            yield Reason(
+                reason_codes.LEADER_CHANGES, f"There were at least {MANY_LEADERS} elections in the last minute."
+            )
 
     def _server(
         self,
@@ -284,7 +287,9 @@ class Health:
     ) -> ServerHealth:
         server_id = member.server_id
         absence, report = down.get(server_id), known.get(server_id)
-        about = [each for each in verdict.problems if server_id in each.server_ids and each.code != "no_leader"]
+        about = [
+            each for each in verdict.problems if server_id in each.server_ids and each.code != reason_codes.NO_LEADER
+        ]
         # Only the leader watches learners.
         is_absent = member.role not in VOTING and member.link not in LINKED
         if absence is not None or is_absent:

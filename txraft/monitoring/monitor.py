@@ -11,11 +11,13 @@ import attrs
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
 
+from txraft import reason_codes
 from txraft.monitoring import reports
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.verdict import HEALTHY, UNAVAILABLE, Verdict
 from txraft.node.diagnosis.status import VOTING
 from txraft.node.reason import private_in_failure
+from txraft.reason_codes import meaning_of
 from txraft.seams import USUAL_ABSENCE_S
 from txraft.util.clock import Periodic
 
@@ -29,10 +31,6 @@ SETTLE_S = 0.5
 
 START_S = 5.0
 """After its start, a server has this long to find its peers before it logs a bad verdict."""
-
-_ABSENCES = {"voters_down", "no_majority", "learner_down"}
-_PASSING = {"missing_founders", "not_a_member", "restoring", "replaying", "far_behind", "confirming"}
-"""A server goes through these problems when it starts, joins, leaves, or gets new code."""
 
 
 @attrs.frozen
@@ -237,10 +235,11 @@ class Monitor(Periodic):
 
     def _is_routine(self, verdict: Verdict, expects_election: bool) -> bool:
         """Return whether starts and clean stops explain all problems."""
-        absent = [server_id for each in verdict.problems if each.code in _ABSENCES for server_id in each.server_ids]
-        others = {each.code for each in verdict.problems} - _ABSENCES - _PASSING
+        problems = [(each, meaning_of(each.code)) for each in verdict.problems]
+        absent = [server_id for each, meaning in problems if meaning.is_absence for server_id in each.server_ids]
+        others = {each.code for each, meaning in problems if not (meaning.is_absence or meaning.is_passing)}
         if absent or expects_election:
-            others.discard("no_leader")
+            others.discard(reason_codes.NO_LEADER)
         return not others and all(map(self._health.may_be_absent, absent))
 
 

@@ -7,6 +7,7 @@ servers stay ready: all of them have the same state, and commands still work.
 
 from __future__ import annotations
 
+from txraft import reason_codes
 from txraft.core.leader import Leader
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
@@ -24,4 +25,4 @@ def failing_timers(node: RaftNode) -> dict[str, str]:
 
 def timer_reasons(node: RaftNode) -> list[Reason]:
     """See `RaftNode.checks`."""
-    return [Reason("timer_failed", sentence) for sentence in failing_timers(node).values()]
+    return [Reason(reason_codes.TIMER_FAILED, sentence) for sentence in failing_timers(node).values()]

@@ -11,41 +11,16 @@ from collections.abc import Callable, Iterator, Mapping
 
 import attrs
 
+from txraft import reason_codes
 from txraft.core.membership import Membership
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.node.diagnosis.why import count_down, outlook, spare_voters
 from txraft.node.reason import Reason
+from txraft.reason_codes import meaning_of
 
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 
-_ONLY_OWN = {"no_leader", "not_a_member"}
-"""A peer's finding with these codes says nothing about the cluster. If it matters, the peer counts as down."""
-
-_FOLLOW_FROM_DOWN = {"far_behind", "uncommitted", "reads_wait", "link_down", "replaying"}
-"""These findings about a server are left out while the server is down."""
-
-_STILL_VOTES = {"no_leader", "diverged", "restoring", "replaying", "confirming", "code_differs"}
-"""A server with these findings serves no clients, but it counts towards a majority."""
-
-_HOLDS_COMMANDS = {"confirming", "code_differs"}
-"""A leader with these findings appends no commands."""
-
 _NO_SPARE = "The cluster survives no failure; that takes three voters."
-
-_ADVICE = {
-    "slow_disk": "Look for what else uses that disk, and for its errors in the system's log.",
-    "snapshot_failed": "Correct the cause. The server tries again by itself.",
-    "snapshot_not_received": "Correct the cause. The leader tries again by itself.",
-    "log_full": "Find out why snapshots are slow or fail, or raise snapshot_log_limit.",
-    "slow_machine": "Look for slow commands, and for what else uses that server's processor.",
-    "lagging": "Look at the disk, the processor and the network of that server.",
-    "link_down": "Check the network and the firewall between these servers.",
-    "learner_down": "Start it again, or take it out with `raftctl remove`.",
-    "timer_failed": "It fails on all servers. Correct the state with a command, or deploy corrected code. The log has "
-    "the text of an exception.",
-    "leader_changes": "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf.",
-}
-"""What to do, for the codes whose sentences don't say so."""
 
 
 @attrs.frozen
@@ -125,11 +100,11 @@ def judge(
         return _verdict(UNAVAILABLE, alone, "", None)
     leader_id, down = leader_in(own_id, reports), voters_down(own_id, reports)
     problems = list(_problems(own_id, reports, down))
-    failing = [problem for problem in problems if problem.is_out and problem.code not in _STILL_VOTES]
+    failing = [problem for problem in problems if problem.is_out and not meaning_of(problem.code).still_votes]
     out = {server_id for problem in failing for server_id in problem.server_ids}
     has_majority = spare_voters(membership, down) >= 0
     if not has_majority:
-        problems = [problem for problem in problems if problem.code != "no_leader"]
+        problems = [problem for problem in problems if problem.code != reason_codes.NO_LEADER]
     if down:
         problems.insert(0, _down(membership, down))
     spare = spare_voters(membership, {*down, *out})
@@ -137,8 +112,8 @@ def judge(
         return _verdict(UNAVAILABLE, tuple(problems), outlook(spare), spare)
     # The cause of an outage comes first, and then a difference between replicas, because it can't heal by itself.
     cause = leader_id or own_id
-    problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != "diverged"))
-    is_held = any(each.code in _HOLDS_COMMANDS and leader_id in each.server_ids for each in problems)
+    problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != reason_codes.DIVERGED))
+    is_held = any(meaning_of(each.code).holds_commands and leader_id in each.server_ids for each in problems)
     if leader_id is None or leader_id in out or spare < 0 or is_held:
         return _verdict(UNAVAILABLE, tuple(problems), "", spare)
     survived, serving = in_deployment(spare)
@@ -180,7 +155,7 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
         advice.append(f"If it is lost for good, run `raftctl replace {gone[0]} NEW`.")
     elif gone:
         advice.append("If one is lost for good, use `raftctl replace`.")
-    code = "no_majority" if missing > 0 else "voters_down"
+    code = reason_codes.NO_MAJORITY if missing > 0 else reason_codes.VOTERS_DOWN
     sentence = f"{count_down(membership, len(down))} ({details})."
     return Problem(code, sentence, " ".join(advice), tuple(down), is_out=False)
 
@@ -190,22 +165,24 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
-            is_known = finding.code in _FOLLOW_FROM_DOWN and finding.server_id in down
-            if not is_known and (sender == own_id or finding.code not in _ONLY_OWN):
+            is_known = meaning_of(finding.code).follows_from_down and finding.server_id in down
+            if not is_known and (sender == own_id or not meaning_of(finding.code).is_only_own):
                 # Each release marks the private part in its own way.
                 said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
     # A server's own word about itself is more exact than the leader's.
     own_word = {(each.code, sender) for each, senders in said.items() if not each.server_id for sender in senders}
     stopped = {sender for each, senders in said.items() if each.is_out and not each.server_id for sender in senders}
     for finding, senders in sorted(said.items(), key=lambda item: not item[0].is_out):
-        if (finding.code, finding.server_id) in own_word or (finding.code == "lagging" and {*senders} <= stopped):
+        if (finding.code, finding.server_id) in own_word or (
+            finding.code == reason_codes.LAGGING and {*senders} <= stopped
+        ):
             continue
-        if finding.code == "replaying" and ("restoring", finding.server_id) in own_word:
+        if finding.code == reason_codes.REPLAYING and (reason_codes.RESTORING, finding.server_id) in own_word:
             continue
         is_clear = bool(finding.server_id) or len(senders) == len(reports)
         sentence = finding.sentence if is_clear else f"On {', '.join(senders)}: {finding.sentence}"
         about = (finding.server_id,) if finding.server_id else tuple(senders)
-        yield Problem(finding.code, sentence, _ADVICE.get(finding.code, ""), about, finding.is_out)
+        yield Problem(finding.code, sentence, meaning_of(finding.code).advice, about, finding.is_out)
 
 
 def rough(seconds: float) -> str:

@@ -27,6 +27,7 @@ import attrs
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 
+from txraft import reason_codes
 from txraft.compat.moved import also_has_names_of
 from txraft.core import cluster_id as ids
 from txraft.core.leader import Leader
@@ -106,7 +107,7 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
             "servers with empty data directories, and run `raftctl add`. If you have restored the backup there, too, "
             "they are separate clusters that take writes."
         )
-        yield Reason("restored_alone", sentence)
+        yield Reason(reason_codes.RESTORED_ALONE, sentence)
 
 
 class _Answer(Enum):
@@ -307,14 +308,14 @@ class Belonging:
                 "`raftctl add` on a member. If it was a member, run `raftctl remove` first. If you have deleted that "
                 "cluster on purpose, restart this server."
             )
-            return Reason("not_a_member", sentence, is_out=True)
+            return Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True)
         sentence = "This server is empty, and bootstraps a new cluster in a moment."
         if missing := self._describe(answers):
             sentence = (
                 f"This server is empty, and waits for all of `servers` to bootstrap a new cluster: {missing}. If this "
                 "cluster has never had data, `raftctl bootstrap` begins without the missing servers."
             )
-        return Reason("missing_founders", sentence, is_out=True)
+        return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
 
     def _describe(self, answers: Mapping[str, _Answer], *kinds: _Answer) -> str:
         """Name the servers with these answers, or all that aren't ready; empty if there are none."""

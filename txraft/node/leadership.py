@@ -25,6 +25,7 @@ import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger, LogLevel
 
+from txraft import reason_codes
 from txraft.core.change import ChangeRefused
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -233,18 +234,18 @@ class Succession:
             return
         if self._server.is_replaying and raft.is_restored and raft.leader_id is not None:
             sentence = "This server replays the log, and can't serve until it has caught up."
-            yield Reason("replaying", f"{sentence} {_applied(raft)}", is_out=True)
+            yield Reason(reason_codes.REPLAYING, f"{sentence} {_applied(raft)}", is_out=True)
         if isinstance(leader := raft.role, Leader):
             # The leader reports this for its followers, too. A server's own report arrives later than its first answer,
             # and the cluster must not look healthy in between.
             for server_id, peer in sorted(leader.progress.items()):
                 if peer.readiness == Readiness.REPLAYING and not self._server.is_down(leader, server_id):
                     sentence = f"{server_id} restores its state or replays the log, and can't serve until that is done."
-                    yield Reason("replaying", sentence, server_id, is_out=True)
+                    yield Reason(reason_codes.REPLAYING, sentence, server_id, is_out=True)
         last = self.speed.last_transfer
         if last is not None and self._clock.seconds() < last.decided_at + SHOWN_S:
             sentence = f"This server has asked {last.successor} to lead, because {last.why}. Check its disk and CPU."
-            yield Reason("slow_leader", sentence)
+            yield Reason(reason_codes.SLOW_LEADER, sentence)
 
     def _tell(self, raft: Raft, now: float) -> None:
         """Set the readiness and the priority that this server sends in its answers to a leader."""

@@ -18,6 +18,7 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
+from txraft import reason_codes
 from txraft.admin.operations.application import CHILD_SILENCE_S
 from txraft.admin.operations.operations import Operations
 from txraft.admin.private_files import read_private, read_token
@@ -503,7 +504,9 @@ def make_node(
         forker=forker if hasattr(os, "fork") else None,
     )
     # Report this only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
-    node.checks.append(lambda: [Reason("literal_path", f"{each}.", grace_s=math.inf) for each in config.path_warnings])
+    node.checks.append(
+        lambda: [Reason(reason_codes.LITERAL_PATH, f"{each}.", grace_s=math.inf) for each in config.path_warnings]
+    )
     node.checks.append(functools.partial(timer_reasons, node))
     restored_name = cluster_id_of(config.cluster_name, [config.server_id])
     node.checks.append(lambda: restored_alone(node.identity, node.raft, node.settings.bootstrap, restored_name))

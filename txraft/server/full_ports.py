@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from txraft import reason_codes
 from txraft.admin.connections import PortService
 from txraft.net.open_files import Peers, open_files_limit, would_accept
 from txraft.node.reason import Reason
@@ -36,7 +37,7 @@ class FullPorts:
                 "open files. Each connection is one. Raise the limit (`ulimit -n`, or `LimitNOFILE=` in systemd), and "
                 "restart the server."
             )
-            yield Reason("open_files", sentence)
+            yield Reason(reason_codes.OPEN_FILES, sentence)
         for key, port in self._ports.items():
             if limit := port.refusing_at():
                 more = ", or raise manhole_max_connections" if key.startswith("manhole") else ""
@@ -44,4 +45,4 @@ class FullPorts:
                     f"New connections to {key} are refused, because it has reached its limit of {limit}. Close those "
                     f"that you don't need{more}."
                 )
-                yield Reason("connection_limit", sentence)
+                yield Reason(reason_codes.CONNECTION_LIMIT, sentence)

@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from txraft import reason_codes
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
@@ -87,7 +88,7 @@ class IndexCheck(Periodic):
             "take duplicates. When all servers have the same SQLite, run REINDEX in a @migration; "
             "see docs/database.md#update-sqlite."
         )
-        return [Reason("stale_index", sentence)] if self._stale else []
+        return [Reason(reason_codes.STALE_INDEX, sentence)] if self._stale else []
 
     def stopService(self) -> None:
         super().stopService()

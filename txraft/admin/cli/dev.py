@@ -21,6 +21,7 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from txraft import reason_codes
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client.asking import Answer, Asker
@@ -617,13 +618,18 @@ def _serves(status: Answer, goal_index: int) -> bool:
     """Return whether the server with this status has applied the log up to an entry, and isn't on standby."""
     is_active = all(member["has_active_code"] is not False for member in status["members"])
     return (
-        is_active and status["applied_index"] >= goal_index and not _problem(status, "confirming", "past_unconfirmed")
+        is_active
+        and status["applied_index"] >= goal_index
+        and not _problem(status, reason_codes.CONFIRMING, reason_codes.PAST_UNCONFIRMED)
     )
 
 
 def _refusal_in(answers: Sequence[Answer]) -> str:
     """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
-    sentences = [_problem(status, "past_unconfirmed", "no_common_code") if status else "" for status in answers]
+    sentences = [
+        _problem(status, reason_codes.PAST_UNCONFIRMED, reason_codes.NO_COMMON_CODE) if status else ""
+        for status in answers
+    ]
     return sentences[0] if all(sentences) else ""
 
 

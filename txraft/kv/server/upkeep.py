@@ -5,6 +5,7 @@ from __future__ import annotations
 from twisted.application.service import Service
 from twisted.internet.interfaces import IDelayedCall
 
+from txraft import reason_codes
 from txraft.errors import TxraftError
 from txraft.frontend import USUAL_WAIT_S, Host, Reason
 from txraft.kv.store.entries import pack_limit, pack_max_steps
@@ -80,12 +81,12 @@ class Upkeep(Service):
                 f"The state has {used} bytes, {100 * used // limit} % of kv_max_state_bytes={limit}. {when} that add "
                 "data are refused with OOM. Delete keys, or raise the limit on all servers."
             )
-            found.append(Reason("state_limit", sentence))
+            found.append(Reason(reason_codes.STATE_LIMIT, sentence))
         if self._bytes_differ():
-            found.append(_differs("state_limit_differs", f"kv_max_state_bytes={self._max_bytes}", limit))
+            found.append(_differs(reason_codes.STATE_LIMIT_DIFFERS, f"kv_max_state_bytes={self._max_bytes}", limit))
         if self._steps_differ():
             steps = self._machine.max_steps
-            found.append(_differs("script_limit_differs", f"kv_max_script_steps={self._max_steps}", steps))
+            found.append(_differs(reason_codes.SCRIPT_LIMIT_DIFFERS, f"kv_max_script_steps={self._max_steps}", steps))
         return found
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from msgspec import UNSET
 from twisted.logger import Logger
 
+from txraft import reason_codes
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -453,17 +454,17 @@ class Deployments:
         """See `RaftNode.checks`."""
         raft, state, active = self._server.live, self._state, self._table.code
         if self._changed_past:
-            yield Reason("past_changed", self._changed_past)
+            yield Reason(reason_codes.PAST_CHANGED, self._changed_past)
         if raft is None or not self.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
         if active is None:
             others = self._standings.others(raft)
             if odd := [each for each, one in others.items() if one.fingerprint != state.fingerprint]:
-                yield Reason("changed_code", texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
+                yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(self._facts(raft)):
             yield reason
         if self._early_write:
-            yield Reason("early_write", self._early_write)
+            yield Reason(reason_codes.EARLY_WRITE, self._early_write)
 
     @property
     def _early_write(self) -> str:
@@ -511,15 +512,15 @@ class Deployments:
                 self._log.warn("{sentence}", sentence=sentence)
         if (reason := self._why_not_serving(facts)) is None:
             return
-        if reason.code == "past_unconfirmed" and len(raft.membership.members) == 1:
+        if reason.code == reason_codes.PAST_UNCONFIRMED and len(raft.membership.members) == 1:
             raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
         if reason.code != self._told[0]:
             self._told = reason.code, now, False
         # Wait before logging an error. When all servers start, the one with the newest snapshot may come last.
-        wait_s = USUAL_WAIT_S if reason.is_out and reason.code != "code_differs" else 0.0
+        wait_s = USUAL_WAIT_S if reason.is_out and reason.code != reason_codes.CODE_DIFFERS else 0.0
         if not self._told[2] and now >= self._told[1] + wait_s:
             self._told = reason.code, now, True
-            say = self._log.error if reason.is_out and reason.code != "confirming" else self._log.info
+            say = self._log.error if reason.is_out and reason.code != reason_codes.CONFIRMING else self._log.info
             say("{sentence}", sentence=reason.sentence)
 
 

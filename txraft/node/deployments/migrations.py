@@ -22,6 +22,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft import reason_codes
 from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -307,26 +308,28 @@ class Migrations:
         if switching.pending_index:
             busy = [name for name, note in self._members(raft).items() if not (note and note.digest)]
             sentence = f"The {switching.title} runs on {', '.join(busy) or 'all members'}. Commands wait for it."
-            yield Reason("migration_runs", sentence, grace_s=math.inf)
+            yield Reason(reason_codes.MIGRATION_RUNS, sentence, grace_s=math.inf)
         elif switching.offer:
             yield self._why_not_begun(raft, switching)
         elif self._is_done(raft, switching):
-            yield Reason("old_class_unused", _can_go(switching), grace_s=math.inf)
+            yield Reason(reason_codes.OLD_CLASS_UNUSED, _can_go(switching), grace_s=math.inf)
         elif switching.old_files and switching.switched_index and not switching.is_old:
             names = ", ".join(self._needing(raft, switching))
             sentence = f"Keep {switching.old_files} until {names} has taken a snapshot after the migration."
-            yield Reason("old_class_needed", sentence, grace_s=math.inf)
+            yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
         # Don't report the failure while the members' code differs: a correction or a rollback is being deployed.
         is_changing = any(note and note.offer != switching.offer for note in self._members(raft).values())
         if switching.problem and not is_changing:
-            return Reason("migration_failed", _failed(switching), private=private_in_migration(switching.problem))
+            return Reason(
+                reason_codes.MIGRATION_FAILED, _failed(switching), private=private_in_migration(switching.problem)
+            )
         if lacking := self._lacking(raft, switching):
             why = f"until {', '.join(lacking)} runs the same code and the same release of txraft as this server"
         else:
             why = f"until {', '.join(self._unready(raft)) or 'the leader'} is ready"
-        return Reason("migration_waits", f"The {switching.title} waits {why}.", grace_s=math.inf)
+        return Reason(reason_codes.MIGRATION_WAITS, f"The {switching.title} waits {why}.", grace_s=math.inf)
 
 
 def _failed(switching: Switching) -> str:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec import UNSET
 
+from txraft import reason_codes
 from txraft.node.deployments import rules
 from txraft.node.deployments.rules import Facts, Replay
 from txraft.node.reason import Reason
@@ -21,8 +22,10 @@ _MAX_NAMES = 5
 _PAGE = "See docs/deploy.md."
 
 FOR_CLIENTS = {
-    "past_unconfirmed": "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)",
-    "no_common_code": "no majority of the servers has the same code (`raftctl health` says what to do)",
+    reason_codes.PAST_UNCONFIRMED: (
+        "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)"
+    ),
+    reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code (`raftctl health` says what to do)",
 }
 """Why nobody serves, by the code of the reason."""
 
@@ -57,29 +60,31 @@ class Found(NamedTuple):
 def reason_of(facts: Facts, found: Found) -> Reason:
     """Return why a server doesn't serve, and what to do."""
     if found.is_proven:
-        code = "standby_differs" if found.differs else "changed_code"
+        code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         return Reason(code, _standby(found), grace_s=USUAL_ROLLOUT_S)
     voters = facts.voters.values()
     if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:
-        return Reason("code_differs", _difference(found), is_out=True, private=found.why_no_copy)
-    return Reason("confirming", _confirming(facts, found), is_out=True)
+        return Reason(reason_codes.CODE_DIFFERS, _difference(found), is_out=True, private=found.why_no_copy)
+    return Reason(reason_codes.CONFIRMING, _confirming(facts, found), is_out=True)
 
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
     """Return why no server will serve without help; None if one soon will."""
     has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
     if not has_code and not rules.majority(facts):
-        return Reason("no_common_code", _no_majority(facts), is_out=True)
+        return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
     if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
         return None
     if rules.is_replay_expected(facts) or rules.excuse_of(facts):
         return None
     if facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
-        return Reason("past_unconfirmed", _awaiting_libraries(facts, found), is_out=True)
-    return Reason("past_unconfirmed", _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip("."))
+        return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
+    return Reason(
+        reason_codes.PAST_UNCONFIRMED, _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip(".")
+    )
 
 
 def changes(own: Code | None, active: Activate) -> str:

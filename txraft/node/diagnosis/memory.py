@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from txraft import reason_codes
 from txraft.node.reason import Reason
 
 WARNING_PERCENT = 80
@@ -55,7 +56,7 @@ def check_memory(root: Path = Path("/")) -> list[Reason]:
         f"This process uses {used >> 20} MiB of memory, {percent} % of the {limit >> 20} MiB that {name} allows. "
         "At the limit it dies. Give it more memory, or delete data."
     )
-    return [Reason("memory_limit", sentence)]
+    return [Reason(reason_codes.MEMORY_LIMIT, sentence)]
 
 
 def _limits(root: Path) -> Iterator[tuple[int, int, str]]:

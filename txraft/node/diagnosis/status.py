@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import attrs
 
-from txraft import __version__
+from txraft import __version__, reason_codes
 from txraft.compat.renamed import also_takes
 from txraft.compat.sentences import diagnose_link, private_in_comparison
 from txraft.core.leader import Leader
@@ -250,11 +250,11 @@ class Inspector:
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
         server, raft = self.server, self.server.raft
         if server.failure is not None:
-            code = "log_differs" if isinstance(server.failure, HistoryDiffers) else "failed"
+            code = reason_codes.LOG_DIFFERS if isinstance(server.failure, HistoryDiffers) else reason_codes.FAILED
             sentence = f"This server has failed: {server.failure}."
             return [Reason(code, sentence, is_out=True, private=private_in_failure(server.failure))]
         if raft is None or self.belonging is None or server.phase is not Phase.RUNNING:
-            return [Reason("not_running", "This server is not running.", is_out=True)]
+            return [Reason(reason_codes.NOT_RUNNING, "This server is not running.", is_out=True)]
         found = [*why.differences(compared), *self.replicas.reasons()]
         found += why.storage_problems(raft, storage, snapshots, self.snapshots.taker.private_failure)
         if server.is_waiting(raft):

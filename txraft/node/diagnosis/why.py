@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 
+from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
 from txraft.core.change import newcomers
 from txraft.core.follower import Follower
@@ -39,10 +40,10 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
         is_stalled = storage.write_seconds >= STALLED_S
-        yield Reason("slow_disk", sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
+        yield Reason(reason_codes.SLOW_DISK, sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
     if storage.full:
         sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
-        yield Reason("disk_full", sentence, is_out=True)
+        yield Reason(reason_codes.DISK_FULL, sentence, is_out=True)
     yield from _snapshot_problems(raft, snapshots, private)
 
 
@@ -50,15 +51,15 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
     """Yield what is wrong with this server's place in its cluster. For `old_machines` see `Upgrades.missing`."""
     transport = server.transport
     if raft.server_id not in raft.membership.members:
-        yield Reason("not_a_member", _not_a_member(raft, transport), is_out=True)
+        yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(raft, transport), is_out=True)
     elif raft.membership.incarnation(raft.server_id) not in (0, raft.incarnation):
         sentence = (
             f"Entry {raft.memberships.current_index} names another data directory for {raft.server_id}. This server "
             "has no vote until you remove it from the cluster and add it again."
         )
-        yield Reason("other_data_directory", sentence, is_out=True)
+        yield Reason(reason_codes.OTHER_DATA_DIRECTORY, sentence, is_out=True)
     elif raft.leader_id is None:
-        yield Reason("no_leader", _no_leader(raft, transport), is_out=True)
+        yield Reason(reason_codes.NO_LEADER, _no_leader(raft, transport), is_out=True)
     else:
         yield from _voters_down(raft, transport)
         if isinstance(raft.role, Leader):
@@ -68,11 +69,11 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
 def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
     """Yield late heartbeats, and a state machine that is behind."""
     for server_id, sentence in late_heartbeats(raft, server).items():
-        yield Reason("late_heartbeats", sentence, server_id)
+        yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
     # A replay has a reason of its own, and is no sign of slow commands.
     if raft.applied_index < min(raft.commit_index, raft.log.durable_index) and not server.is_replaying:
         what = _entries(raft.applied_index + 1, raft.commit_index)
-        yield _waits("slow_machine", f"The state machine is behind: {what} committed but not applied yet.")
+        yield _waits(reason_codes.SLOW_MACHINE, f"The state machine is behind: {what} committed but not applied yet.")
 
 
 def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
@@ -104,7 +105,7 @@ def timing_of(settings: NodeSettings) -> Timing:
 def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
     """Yield a reason for each replica in quarantine, and one if no majority has the same state."""
     for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
-        yield Reason("diverged", sentence, server_id, is_out=bool(server_id))
+        yield Reason(reason_codes.DIVERGED, sentence, server_id, is_out=bool(server_id))
 
 
 def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
@@ -119,26 +120,26 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
                 f"This server is far behind and receives a snapshot from {transfer.server_id}: {transfer.bytes} of "
                 f"{transfer.size} bytes so far."
             )
-            yield Reason("far_behind", sentence, is_out=True)
+            yield Reason(reason_codes.FAR_BEHIND, sentence, is_out=True)
     if snapshots.taking.failure:
         sentence = f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}."
-        yield Reason("snapshot_failed", sentence, private=private)
+        yield Reason(reason_codes.SNAPSHOT_FAILED, sentence, private=private)
     if not raft.is_restored:
         sentence = (
             f"The state machine is being restored from the snapshot at entry {snapshots.index}. Until then this server "
             "answers no client."
         )
-        yield Reason("restoring", sentence, is_out=True)
+        yield Reason(reason_codes.RESTORING, sentence, is_out=True)
     if isinstance(raft.role, Leader) and 0 < snapshots.log_limit_bytes <= snapshots.log_bytes:
         hands_over = " From time to time it asks another server to lead." if len(raft.membership.voters) > 1 else ""
         sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + hands_over
-        yield Reason("log_full", sentence, is_out=True)
+        yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     elif raft.holds_entries:
         sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice")
-        yield Reason("log_full", sentence, is_out=True)
+        yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     if snapshots.failure:
         sentence = f"This server needs a snapshot and can't receive it: {snapshots.failure}."
-        yield Reason("snapshot_not_received", sentence)
+        yield Reason(reason_codes.SNAPSHOT_NOT_RECEIVED, sentence)
 
 
 def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
@@ -286,7 +287,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
             "This leader has committed nothing in its term yet. Until it has, it answers no reads and begins no "
             "membership change."
         )
-        yield Reason("nothing_committed", sentence, is_out=True, grace_s=STALLED_S)
+        yield Reason(reason_codes.NOTHING_COMMITTED, sentence, is_out=True, grace_s=STALLED_S)
     if raft.commit_index < raft.log.last_index:
         yield from _uncommitted(server, raft, leader, transport)
     if leader.reads.under_way:
@@ -297,18 +298,18 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
                 f"{server_id} is far behind and needs a snapshot. Until it has caught up, it can't take the place of a "
                 "server that fails. `raftctl why` says there what it lacks."
             )
-            yield Reason("far_behind", sentence, server_id, is_out=True)
+            yield Reason(reason_codes.FAR_BEHIND, sentence, server_id, is_out=True)
     if raft.membership.is_changing:
-        yield from (_waits("membership_change", sentence) for sentence in _change(raft, leader, transport))
+        yield from (_waits(reason_codes.MEMBERSHIP_CHANGE, sentence) for sentence in _change(raft, leader, transport))
     if old_machines:
         # The verdict ignores this. A rolling upgrade waits for "healthy" after each server.
         sentence = f"A new version of the state machine waits for {', '.join(old_machines)}."
-        yield Reason("machine_upgrade", sentence, grace_s=math.inf)
+        yield Reason(reason_codes.MACHINE_UPGRADE, sentence, grace_s=math.inf)
     heir = leader.reconfiguration.transfer_to
     if heir is not None:
         lack = raft.log.last_index - leader.progress[heir].match_index if heir in leader.progress else 0
         yield _waits(
-            "leadership_transfer",
+            reason_codes.LEADERSHIP_TRANSFER,
             f"The leadership is being handed over to {heir}{_link(transport, heir)}, which lacks {lack} entries. "
             "Proposals wait until then.",
         )
@@ -349,7 +350,7 @@ def _voters_down(raft: Raft, transport: ITransport) -> Iterator[Reason]:
             for server_id in down
         )
         effect = outlook(spare_voters(raft.membership, down))
-        yield Reason("voters_down", f"{count_down(raft.membership, len(down))}: {names}. {effect}")
+        yield Reason(reason_codes.VOTERS_DOWN, f"{count_down(raft.membership, len(down))}: {names}. {effect}")
 
 
 def _entries(first: int, last: int) -> str:
@@ -374,9 +375,11 @@ def _uncommitted(server: LocalServer, raft: Raft, leader: Leader, transport: ITr
                 f"{what}: {server_id}{_link(transport, server_id)} has entries up to {progress.match_index}, and "
                 f"{_silence(server, progress)}{_snapshot(progress)}."
             )
-            yield _waits("uncommitted", sentence, server_id)
+            yield _waits(reason_codes.UNCOMMITTED, sentence, server_id)
     if raft.log.durable_index < last and _is_late(server, raft.write_age_ticks or 0):
-        yield _waits("uncommitted", f"{what}: this server's own disk has entries up to {raft.log.durable_index}.")
+        yield _waits(
+            reason_codes.UNCOMMITTED, f"{what}: this server's own disk has entries up to {raft.log.durable_index}."
+        )
 
 
 def _unconfirmed(server: LocalServer, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
@@ -388,7 +391,7 @@ def _unconfirmed(server: LocalServer, raft: Raft, leader: Leader, transport: ITr
                 f"Reads wait for a majority to confirm this leader: {server_id}{_link(transport, server_id)} hasn't "
                 f"yet, and {_silence(server, progress)}."
             )
-            yield _waits("reads_wait", sentence, server_id)
+            yield _waits(reason_codes.READS_WAIT, sentence, server_id)
 
 
 def _snapshot(progress: Progress) -> str:

@@ -22,6 +22,7 @@ from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft import reason_codes
 from txraft.compat.sentences import DIGEST_FAILED
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -584,7 +585,7 @@ class Replicas:
     def reasons(self) -> Iterator[Reason]:
         """Yield what keeps this server's rebuild from going on."""
         if self.rebuild_index and self._rebuilder.problem:
-            yield Reason("diverged", f"The rebuild of this server has to wait: {self._rebuilder.problem}.")
+            yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self._rebuilder.problem}.")
 
 
 def _members(raft: Raft) -> dict[str, int]:

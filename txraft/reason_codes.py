@@ -1,0 +1,130 @@
+"""
+The codes of txraft's own reasons of health, and what each one means for the verdict. See `Reason`.
+
+A code is a plain string, since it travels between releases and is a label of a metric. `docs/monitoring.md` explains
+each one to operators.
+"""
+
+from __future__ import annotations
+
+import attrs
+
+
+@attrs.frozen
+class Meaning:
+    """
+    How the verdict and the log treat the reasons with one code.
+
+    :ivar advice: what to do, if the reason's sentence doesn't say so.
+    :ivar is_only_own: from a peer, the reason says nothing about the cluster. If it matters, the peer counts as down.
+    :ivar follows_from_down: the reason is left out while the server that it is about is down.
+    :ivar still_votes: the server serves no clients, but it counts towards a majority.
+    :ivar holds_commands: a leader with this reason appends no commands.
+    :ivar is_absence: servers are missing. The log has no warning at first, if they have stopped on purpose.
+    :ivar is_passing: a server goes through this when it starts, joins, leaves, or gets new code.
+    """
+
+    advice: str = ""
+    is_only_own: bool = False
+    follows_from_down: bool = False
+    still_votes: bool = False
+    holds_commands: bool = False
+    is_absence: bool = False
+    is_passing: bool = False
+
+
+MEANINGS: dict[str, Meaning] = {}
+
+
+def meaning_of(code: str) -> Meaning:
+    """Return the meaning of any code. That of a user's check or of a later release has the defaults."""
+    return MEANINGS.get(code) or Meaning()
+
+
+def _code(code: str, advice: str = "", **facts: bool) -> str:
+    MEANINGS[code] = Meaning(advice, **facts)
+    return code
+
+
+# -- the leader and the links
+
+VOTERS_DOWN = _code("voters_down", is_absence=True)
+LEARNER_DOWN = _code("learner_down", "Start it again, or take it out with `raftctl remove`.", is_absence=True)
+NO_MAJORITY = _code("no_majority", is_absence=True)
+NO_LEADER = _code("no_leader", is_only_own=True, still_votes=True)
+NOTHING_COMMITTED = _code("nothing_committed")
+LINK_DOWN = _code("link_down", "Check the network and the firewall between these servers.", follows_from_down=True)
+LEADER_CHANGES = _code(
+    "leader_changes", "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf."
+)
+SLOW_LEADER = _code("slow_leader")
+LATE_HEARTBEATS = _code("late_heartbeats")
+
+# -- the state and its code
+
+DIVERGED = _code("diverged", still_votes=True)
+CHANGED_CODE = _code("changed_code")
+STANDBY_DIFFERS = _code("standby_differs")
+CONFIRMING = _code("confirming", still_votes=True, holds_commands=True, is_passing=True)
+CODE_DIFFERS = _code("code_differs", still_votes=True, holds_commands=True)
+NO_COMMON_CODE = _code("no_common_code")
+PAST_UNCONFIRMED = _code("past_unconfirmed")
+PAST_CHANGED = _code("past_changed")
+EARLY_WRITE = _code("early_write")
+MIGRATION_FAILED = _code("migration_failed")
+TIMER_FAILED = _code(
+    "timer_failed",
+    "It fails on all servers. Correct the state with a command, or deploy corrected code. The log has "
+    "the text of an exception.",
+)
+
+# -- disks and snapshots
+
+DISK_FULL = _code("disk_full")
+LOG_FULL = _code("log_full", "Find out why snapshots are slow or fail, or raise snapshot_log_limit.")
+SNAPSHOT_FAILED = _code("snapshot_failed", "Correct the cause. The server tries again by itself.")
+SNAPSHOT_NOT_RECEIVED = _code("snapshot_not_received", "Correct the cause. The leader tries again by itself.")
+FAR_BEHIND = _code("far_behind", follows_from_down=True, is_passing=True)
+RESTORING = _code("restoring", still_votes=True, is_passing=True)
+REPLAYING = _code("replaying", follows_from_down=True, still_votes=True, is_passing=True)
+
+# -- waits
+
+SLOW_DISK = _code("slow_disk", "Look for what else uses that disk, and for its errors in the system's log.")
+SLOW_MACHINE = _code("slow_machine", "Look for slow commands, and for what else uses that server's processor.")
+LAGGING = _code("lagging", "Look at the disk, the processor and the network of that server.")
+UNCOMMITTED = _code("uncommitted", follows_from_down=True)
+READS_WAIT = _code("reads_wait", follows_from_down=True)
+MEMBERSHIP_CHANGE = _code("membership_change")
+LEADERSHIP_TRANSFER = _code("leadership_transfer")
+
+# -- limits and settings
+
+OPEN_FILES = _code("open_files")
+CONNECTION_LIMIT = _code("connection_limit")
+MEMORY_LIMIT = _code("memory_limit")
+STALE_INDEX = _code("stale_index")
+STATE_LIMIT = _code("state_limit")
+STATE_LIMIT_DIFFERS = _code("state_limit_differs")
+SCRIPT_LIMIT_DIFFERS = _code("script_limit_differs")
+ENCRYPTION = _code("encryption")
+CHECK_FAILED = _code("check_failed")
+
+# -- a server outside of the cluster
+
+MISSING_FOUNDERS = _code("missing_founders", is_passing=True)
+RESTORED_ALONE = _code("restored_alone")
+NOT_A_MEMBER = _code("not_a_member", is_only_own=True, is_passing=True)
+OTHER_DATA_DIRECTORY = _code("other_data_directory")
+NOT_RUNNING = _code("not_running")
+FAILED = _code("failed")
+LOG_DIFFERS = _code("log_differs")
+
+# -- for `raftctl why` alone: they never count for the verdict
+
+MACHINE_UPGRADE = _code("machine_upgrade")
+MIGRATION_WAITS = _code("migration_waits")
+MIGRATION_RUNS = _code("migration_runs")
+OLD_CLASS_NEEDED = _code("old_class_needed")
+OLD_CLASS_UNUSED = _code("old_class_unused")
+LITERAL_PATH = _code("literal_path")
