@@ -79,7 +79,7 @@ RULES = {
     "storage typed",
     "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
     "sessions.comparisons node seams server.machine_files server.plan storage.files storage.writer typed util",
-    "server.collector": "core.leader core.raft node",
+    "server.collector": "core.leader core.raft node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors user_code frontend interfaces "
