@@ -25,6 +25,7 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
+from txraft.sessions.comparisons import Check, Report, encode
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
@@ -141,6 +142,45 @@ def test_a_named_entry_and_its_repetition_get_little_time_and_a_slow_one_gets_an
     found = Stopped(log=(OLD, commands(2, ["1", "hang", "hang", "slow"]))).failing(range(2, 4), tell=told.append)
     assert found == dict.fromkeys([3, 4], "it needs more than 0.2 s; the command is b'hang'")
     assert told[-1].startswith("Entry 5 has run for 0.2 s; waiting until it ends")
+
+
+def checked(**report):
+    check = Check("c", (("s1", "s2"),), {"s1": 0, "s2": 0})
+    return EntryKind.CHECK, encode(check), encode(Report(3, "s2", 0, **report))
+
+
+def in_session(nonce):
+    return EntryKind.SESSION, Opening(7, 9, 9).encode(), SessionCommand((3, nonce), 1, 1, b"1").encode()
+
+
+def with_evidence(before, evidence, after):
+    """The evidence is about entry 3, but ends only after the command `after`."""
+    kind, first, second = evidence
+    log = [commands(2, [before]), run(3, [first], kind=kind), commands(4, [after]), run(5, [second], kind=kind)]
+    return Stopped(log=(OLD, *log))
+
+
+PROOFS = pytest.mark.parametrize("proof", [checked(digests={"": b"x"}), in_session(7)], ids=["digest", "session"])
+
+
+@pytest.mark.parametrize("named", [[], [range(2, 5)]])
+def test_a_slow_entry_that_a_server_has_applied_gets_any_time(impatient, monkeypatch, named):
+    monkeypatch.setattr(failing, "PATIENCE_S", 0.2)
+    assert [*with_evidence("slow", checked(digests={"": b"x"}), "hang").failing(*named)] == [4]
+
+
+@PROOFS
+def test_an_entry_that_a_server_has_applied_is_never_skipped(proof):
+    with pytest.raises(CannotRecover, match=r"entry 2 doesn't hang: .* at entry 3, so .* has applied that entry"):
+        with_evidence("slow", proof, "1").failing(range(2, 3))
+    with pytest.raises(CannotRecover, match=r"fails at entry 2: ValueError: bad.* may have got an answer"):
+        with_evidence("bad", proof, "1").failing()
+    assert [*with_evidence("1", proof, "bad").failing()] == [4]
+
+
+@pytest.mark.parametrize("evidence", [checked(problem="no state"), in_session(8)], ids=["no digest", "other session"])
+def test_later_entries_alone_do_not_prove_that_an_entry_has_ended(evidence):
+    assert [*with_evidence("bad", evidence, "1").failing()] == [2]
 
 
 def test_a_named_entry_must_be_in_the_log():

@@ -3,6 +3,8 @@ Finds the entries at which the state machine fails, and takes them out of a log,
 
 The log is applied in a process of its own, because a machine can do worse than to raise an exception: it may crash the
 process, fill the memory, or never return.
+
+An entry that some server is known to have applied is never skipped, since its client may have got an answer.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -27,7 +29,8 @@ from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.node.state import State, prepare
 from txraft.seams import ISnapshotStore, Recovered
-from txraft.sessions.table import decode_entry
+from txraft.sessions.comparisons import Report, decode
+from txraft.sessions.table import Opening, SessionCommand, decode_entry
 
 MAX_FAILING = 100
 """If a state machine fails at more entries than this, it is the wrong one or broken, and none is skipped."""
@@ -68,17 +71,24 @@ def failing_entries(
     :param named: the entries that hang, as the operator says. They are applied like all others.
     :param tell: gets a sentence about each other entry that takes long.
     :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or also without a command, or
-        can't be restored. Or a named entry isn't in the log.
+        can't be restored. Or a named entry isn't in the log. Or a server has applied a named or failing entry.
     """
-    _require_in_log(recovered, named)
+    applied_index, proof = max(_proofs(recovered), default=(0, ""))
+    _require_unapplied(recovered, named, applied_index, proof)
     found: dict[int, str] = {}
-    patience = _Patience(recovered.runs, named, tell)
+    patience = _Patience(recovered.runs, named, applied_index, tell)
     while (failure := _first_failure(patience, recovered, snapshots, build, found)) is not None:
         index, why = failure
         if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
             raise CannotRecover(
                 f"the state machine fails at entry {index} even without a command, so in a timer: {why}. "
                 "To skip entries doesn't help; correct the state machine. Nothing was changed"
+            )
+        if index <= applied_index:
+            raise CannotRecover(
+                f"the state machine fails at entry {index}: {why}. But {proof} has applied that entry, and its client "
+                "may have got an answer. Run the code and libraries of that time, with enough memory, or correct the "
+                "state machine. Nothing was changed"
             )
         if len(found) >= MAX_FAILING:
             raise CannotRecover(
@@ -89,8 +99,31 @@ def failing_entries(
     return found
 
 
-def _require_in_log(recovered: Recovered, named: Sequence[range]) -> None:
-    applied_index = recovered.snapshot.meta.last_index if recovered.snapshot is not None else 0
+def _proofs(recovered: Recovered) -> Iterator[tuple[int, str]]:
+    """
+    Yield indexes up to which a server has applied the log. Each comes with words that "has applied" can follow.
+
+    A session's lowest sequence proves nothing, since it also rises when a client gives up. Neither does
+    `Recovered.served_index`, which is an upper limit.
+    """
+    if recovered.snapshot is not None:
+        index = recovered.snapshot.meta.last_index
+        yield index, f"this server has a snapshot at entry {index}, so it"
+    unused_sessions = set()
+    for run in recovered.runs:
+        for index, data in enumerate(run.commands, run.first_index):
+            if run.kind is EntryKind.CHECK and isinstance(report := decode(data), Report) and report.digests:
+                yield report.index, f"{report.server_id} has reported a digest at entry {report.index}, so it"
+            elif run.kind is EntryKind.SESSION:
+                with suppress(ValueError):
+                    if isinstance(entry := decode_entry(data), Opening):
+                        unused_sessions.add((index, entry.nonce))
+                    elif isinstance(entry, SessionCommand) and entry.session in unused_sessions:
+                        unused_sessions.remove(entry.session)
+                        yield entry.session[0], f"a client has got a session at entry {entry.session[0]}, so a server"
+
+
+def _require_unapplied(recovered: Recovered, named: Sequence[range], applied_index: int, proof: str) -> None:
     last_index = max([applied_index, *(run.last_index for run in recovered.runs)])
     for entries in named:
         if entries[0] > last_index:
@@ -100,24 +133,33 @@ def _require_in_log(recovered: Recovered, named: Sequence[range]) -> None:
             )
         if entries[-1] <= applied_index:
             raise CannotRecover(
-                f"entry {entries[-1]} doesn't hang: this server has a snapshot at entry {applied_index}, so it has "
-                "applied that entry; check the number"
+                f"entry {entries[-1]} doesn't hang: {proof} has applied that entry. Check the number; if the entry is "
+                "only slow, start the servers and wait. Nothing was changed"
             )
 
 
 class _Patience:
-    """Decides when an entry has run for too long."""
+    """Decides when an entry has run for too long. Entries up to `applied_index` may take any time."""
 
-    def __init__(self, runs: Sequence[EntryRun], named: Sequence[range], tell: Callable[[str], object]) -> None:
-        self._runs, self._named, self._tell = runs, named, tell
+    def __init__(
+        self, runs: Sequence[EntryRun], named: Sequence[range], applied_index: int, tell: Callable[[str], object]
+    ) -> None:
+        self._runs, self._named, self._applied_index, self._tell = runs, named, applied_index, tell
         self._hanging: dict[bytes, int] = {}
         self._told: set[int] = set()
 
     def is_over(self, index: int, seconds: float) -> str:
         """Return why to give up on an entry that has run for so long, or nothing."""
-        if not self._named and seconds >= PATIENCE_S:
+        if not self._named and seconds >= PATIENCE_S and index > self._applied_index:
             return f"{STILL_RUNS} {PATIENCE_S:g} s"
         if seconds < NAMED_PATIENCE_S or index in self._told:
+            return ""
+        if index <= self._applied_index:
+            self._told.add(index)
+            self._tell(
+                f"Entry {index} has run for {NAMED_PATIENCE_S:g} s; waiting until it ends, since a server has applied "
+                "it before. If it never ends, press Ctrl-C and go back to the code of that time."
+            )
             return ""
         kind, command = _entry_at(self._runs, index)
         with suppress(ValueError):
