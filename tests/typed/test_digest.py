@@ -498,3 +498,13 @@ def test_a_later_class_is_not_checked_if_the_active_version_does_not_describe_a_
     assert digests(old) == before
     with pytest.raises(TypeError, match="the active version doesn't say which fields a Gift has"):
         digests(new)
+
+
+def test_additions_are_in_no_exact_digest_until_they_are_active(shops):
+    old, new = ordered(shops)
+    expected = old.exact_digest(lambda count: None)
+    assert new.exact_digest(lambda count: None) == expected
+    new.restore(old.snapshot())
+    assert new.exact_digest(lambda count: None) == expected
+    new.apply(3, [new.upgrade], 0)
+    assert new.exact_digest(lambda count: None) != expected

@@ -822,6 +822,10 @@ class TypedStateMachine(MachineExtras):
             digests |= {f"{stored.path} {table}": each for table, each in stored.store.digests(progress).items()}
         return digests
 
+    def exact_digest(self, progress: Callable[[int], None]) -> bytes:
+        """A `Database` needs none: `digest` has its rows with their ids, and the exact type and bits of each value."""
+        return self._image.exact_digest(self.state(), Fields(self._schemas, self._own), progress)
+
     # -- snapshots
 
     def snapshot(self) -> Sequence[bytes]:

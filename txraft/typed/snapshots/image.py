@@ -37,6 +37,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from fractions import Fraction
+from hashlib import blake2b
 from itertools import chain, count, islice, repeat
 from operator import attrgetter
 from typing import Any
@@ -46,6 +47,7 @@ import msgspec
 from msgspec import inspect
 
 from txraft.typed.model.parts import layout_of
+from txraft.typed.snapshots.digest import Fields, Progress
 from txraft.typed.values.encoding import StateCodec, exact, parts_of, sorted_items
 from txraft.typed.values.records import (
     ENUM,
@@ -72,6 +74,8 @@ yet.
 """
 
 _LENGTH_BYTES = 8
+_BYTES_PER_VALUE = 16
+"""Writing this many bytes takes about as long as the regular digest of one value."""
 _PLAIN = {type(None), bool, int, float, str, bytes}
 _CONTAINERS: dict[str, Any] = {
     each.__name__: each for each in (list, set, deque, dict, Counter, OrderedDict, defaultdict)
@@ -232,6 +236,24 @@ class Image:
             except Unwritable as error:
                 raise ValueError(f"{self.name}.{name} has {error}") from None
 
+    def exact_digest(self, state: Mapping[str, object], fields: Fields, progress: Progress) -> bytes:
+        """
+        Return a hash of all that a snapshot keeps of these attributes, but without fields that aren't active.
+
+        A command can rely on nothing else, since any server may have got its state from a snapshot.
+        """
+        active_record = functools.cache(lambda kind: record_of(kind).with_fields(fields.of(kind)))
+        digest, writer = blake2b(digest_size=16), _Writer(active_record)
+        for name in sorted(state):
+            try:
+                for piece in writer.pieces(state[name], self.classes[name]):
+                    digest.update(piece)
+                    progress(1 + len(piece) // _BYTES_PER_VALUE)
+            except (Unwritable, TypeError):
+                # No snapshot could repair this attribute. The other ones still count.
+                writer = _Writer(active_record)
+        return digest.digest()
+
 
 @functools.cache
 def image_of(machine: Any) -> Image:
@@ -251,7 +273,8 @@ class _Writer:
 
     _classes: Classes
 
-    def __init__(self) -> None:
+    def __init__(self, describe: Callable[[type], Record] = record_of) -> None:
+        self._describe = describe
         self._numbers: dict[int, int] = {}  # Of the mutable objects so far, by `id`.
         self._unfilled: deque[tuple[list[Any], int]] = deque()  # Columns of containers, and how many items they have.
 
@@ -310,7 +333,7 @@ class _Writer:
             return [ENUM, name, [*map(_plain_member, values)]], ()
         if family == ROW:
             return [ROW, name, [*map(len, values)]], [[*chain.from_iterable(values)]]
-        return self._records(record_of(kind), name, values)
+        return self._records(self._describe(kind), name, values)
 
     def _shared(self, values: list[Any]) -> Column | None:
         """

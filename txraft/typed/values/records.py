@@ -132,6 +132,13 @@ class Record:
         options = kind.__struct_config__ if is_struct else kind.__dataclass_params__
         self.is_value = bool(options.frozen and options.eq)
 
+    def with_fields(self, names: Sequence[str]) -> Record:
+        """Return a description for a writer that sees only these fields, in this order, and what isn't a field."""
+        other, keys = copy.copy(self), {name: key for key, name in self.fields.items()}
+        other.fields = {keys[name]: name for name in names}
+        other.cached = self.cached | (keys.keys() - {*names})
+        return other
+
     def make(self, count: int) -> list[Any]:
         """Return objects without attributes. Structs have placeholders: `set` or `unset` each field."""
         if not issubclass(self.kind, msgspec.Struct):
