@@ -187,7 +187,7 @@ class World:
         return node.raft.leader_id is not None and node._server.can_serve and not node._server.is_on_standby
 
     def reasons(self, name):
-        return {reason.code: reason for reason in self.node(name).deployments.reasons()}
+        return {reason.code: reason for reason in self.node(name).rollout.reasons()}
 
     def is_ready(self, name):
         node = self.node(name)

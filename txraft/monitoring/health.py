@@ -158,7 +158,7 @@ class Health:
     def _judge(self, known: Mapping[str, ServerReport]) -> Verdict:
         node = self.node
         membership = node.raft.membership if node.raft else Membership("", ())
-        return judge(node.settings.server_id, membership, known, node.deployments.outlook)
+        return judge(node.settings.server_id, membership, known, node.rollout.outlook)
 
     def may_be_absent(self, server_id: str) -> bool:
         """Return whether a server has announced its stop, or hasn't reported since this server started."""
@@ -184,7 +184,7 @@ class Health:
                 return problem.sentence
         server = self.node.inspector.server
         # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
-        is_proven = self.node.deployments.is_proven
+        is_proven = self.node.rollout.is_proven
         is_ready = self._has_caught_up and (server.can_serve or (is_proven and not server.is_quarantined))
         return "" if is_ready else "This server has yet to catch up with the leader."
 

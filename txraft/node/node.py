@@ -54,6 +54,7 @@ from txraft.node.deployments.deployments import Deployments
 from txraft.node.deployments.kept_code import IKeptCode
 from txraft.node.deployments.migrations import Migrations
 from txraft.node.deployments.replays import Replays
+from txraft.node.deployments.reporter import Reporter
 from txraft.node.deployments.stopping import Stopping
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.diagnosis.log_lines import LogLines
@@ -202,10 +203,11 @@ class RaftNode(Service):
         self._replays = replays = Replays(server, state, store.snapshots, snapshots)
         self.kept_code: IKeptCode | None = None  # The copies of the user's source. Set it before the start.
         self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, replays, end_reads)
+        self.rollout = Reporter(server, state, deployments, replicas, replays)
         self.migrations = Migrations(server, state, upgrades, snapshots, forker)
         self._stopping = Stopping(server, state, store, snapshots, deployments)
         self.succession = Succession(server, state, self.applier, replicas.quarantined, self._transfer)
-        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, deployments.codes)
+        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, self.rollout.codes)
         self.checks: list[Check] = self.inspector.checks
 
     def _wire(self) -> None:
@@ -221,13 +223,15 @@ class RaftNode(Service):
         replicas.witnesses = deployments.witnesses
         replicas.on_compared = deployments.note
         self._replays.on_other_libraries = deployments.warn_of_libraries
+        deployments.on_looked = self.rollout.announce
+        deployments.explain_outage = self.rollout.explain_outage
         self.succession.preferred += (
             deployments.serving,
             deployments.confirmed,
             deployments.with_majority,
             replicas.sources,
         )
-        self.checks += self.succession.reasons, deployments.reasons, self.migrations.reasons
+        self.checks += self.succession.reasons, self.rollout.reasons, self.migrations.reasons
 
     @property
     def identity(self) -> Identity:

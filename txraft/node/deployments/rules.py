@@ -27,7 +27,7 @@ The effect of an entry never depends on them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
@@ -133,6 +133,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_handing_over: bool = False
     may_accept: bool = False
     has_waited: bool = False
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether it has the active code and a confirmed state."""
+        return not (self.has_inactive_code or self.unconfirmed)
 
     @property
     def voters(self) -> dict[str, Standing]:
@@ -393,6 +398,71 @@ def records_libraries(facts: Facts) -> bool:
     return facts.level >= 5 and all(each and (each.fingerprint, each.libraries) == own for each in others)
 
 
+class Help(NamedTuple):
+    """
+    What a confirmed leader does for unconfirmed servers.
+
+    :ivar snapshots: it sends each of these servers a snapshot that includes the entry at that index.
+    :ivar checks: it appends a check soon.
+    :ivar rebuilds: it rebuilds these servers of release 0.4, which take a snapshot in no other way.
+    """
+
+    snapshots: dict[str, int]
+    checks: bool
+    rebuilds: list[str]
+
+
+def help_of(facts: Facts, changed_index: int) -> Help:
+    """Return what this server does for the others. For `changed_index`, see `State`."""
+    is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
+    others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
+    needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
+    # At a hand-over, the snapshot must have the last command.
+    least_index = changed_index if facts.is_handing_over else 0
+    return Help(
+        {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
+        is_serving and any(each.wants == CHECK for each in others.values()),
+        [name for name, each in needy.items() if is_serving and each.libraries is None],
+    )
+
+
+# -- a server that stops or is removed
+
+
+class Leaving(Enum):
+    """When a server that is asked to stop may give up the leadership."""
+
+    NOW = auto()
+    SOON = auto()
+    """After a moment. Another server with the active code may be about to stop, too, and one must hand over."""
+    HAND_OVER = auto()
+    """When another voter has a confirmed state, since this is the last one with the active code."""
+
+
+def leaving_of(facts: Facts) -> Leaving:
+    """Return what a stop of this server has to wait for."""
+    if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
+        return Leaving.NOW
+    return Leaving.SOON if facts.leader_id != facts.server_id or is_served(facts) else Leaving.HAND_OVER
+
+
+def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:
+    """Return whether a hand-over is complete: one of the voters that have the leader's log is confirmed."""
+    return any(each.is_confirmed and name in caught_up for name, each in facts.staying.items())
+
+
+def has_no_taker(facts: Facts) -> bool:
+    """Return whether a hand-over can't succeed. A server of release 0.4 whose state differs accepts no snapshot."""
+    return all(each.differs and each.libraries is None for each in facts.staying.values())
+
+
+def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
+    """Return the voters that serve during a deployment, if all of them are among those whose vote is ending."""
+    names = [facts.server_id] * facts.is_trusted + serving(facts.voters.items())
+    is_deploying = not all(is_alike(facts, each) for each in facts.voters.values())
+    return names if facts.active and is_deploying and all(name in ending for name in names) else []
+
+
 # -- an unconfirmed follower
 
 
@@ -422,6 +492,12 @@ def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool
     if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
         return SNAPSHOT
     return CHECK if is_urgent or not was_compared else ""
+
+
+def takes_snapshot(facts: Facts, wish: str) -> bool:
+    """Return whether this server would take a confirmed leader's snapshot: it has asked for one, or nobody serves."""
+    is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
+    return bool(facts.unconfirmed) and (wish == SNAPSHOT or is_stuck)
 
 
 # -- operators

@@ -44,7 +44,7 @@ class Found(NamedTuple):
     :ivar changes: see `changes`.
     :ivar parts: the parts of its state that differed at the last check.
     :ivar differs: see `Standing`.
-    :ivar is_proven: see `Deployments`.
+    :ivar is_proven: see `Reporter`.
     :ivar why_no_copy: see `Replays`, like `fatal_index`. `why_no_replay` is `Replays.problem`.
     """
 
