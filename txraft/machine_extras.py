@@ -50,6 +50,14 @@ class MachineExtras:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False
 
+    def versions_entry(self, with_revision: bool) -> bytes:
+        """
+        Return the entry that activates `class_versions`. Only a machine that has some is asked.
+
+        :param with_revision: also activate this release's revision of txraft's parts, which earlier releases lack.
+        """
+        raise NotImplementedError
+
     def floor_entry(self, cluster_id: str) -> bytes | None:
         """Return the entry that raises the counters of a restored or recovered cluster. None: there is no need."""
         return None

@@ -1,5 +1,6 @@
 """What SQL means in a `Database`: the clock, parameters, rows as objects and counters, now and in a log of 0.4."""
 
+import contextlib
 import datetime as dt
 import enum
 import math
@@ -16,6 +17,7 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
+from txraft.errors import DatabaseFailed
 from txraft.parts import Database, DatabaseError, InvalidStatement
 from txraft.parts.database import engine, operators
 from txraft.parts.database.connection import Connection
@@ -230,13 +232,23 @@ def one(kind, value):
     ("kind", "text"),
     [
         *[(each, "abcd") for each in (bytes, bytearray, bytes | None, Annotated[bytes, msgspec.Meta(max_length=9)])],
-        *[(each, "null") for each in (int | None, bytes | None, dt.date | None, Literal["a"] | None, Word | None)],
+        *[(each, "null") for each in (bytes | None, Literal["null"] | None, Word | None)],
         (float | None, "NULL"),
     ],
 )
 def test_a_text_is_neither_base64_nor_null(kind, text):
     with pytest.raises(DatabaseError, match=r"is no Row: `v` has (a|the) text"):
         one(kind, text)
+
+
+@pytest.mark.parametrize("kind", [int, float, bool, dt.date, Literal["a"]])
+def test_the_null_of_json_is_none(kind):
+    assert one(kind | None, "null") is None
+
+
+@pytest.mark.parametrize("kind", [bytes, bytearray, bytes | None])
+def test_an_empty_text_is_empty_bytes(kind):
+    assert one(kind, "") == b""
 
 
 def test_other_values_still_fit_their_fields():
@@ -332,6 +344,44 @@ def test_the_programs_use_of_apsw_does_not_reach_a_database(before, is_shared):
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.stdout.startswith("1 [('-4713-11-25', b'\\x00')]\n"), done.stderr
     assert done.stdout.endswith("\n1\n") if is_shared else "the parameter 'a' is missing" in done.stderr
+
+
+def add_functions(connection):
+    connection.create_scalar_function("Twice", lambda value: 2 * value, 1)
+    connection.create_scalar_function("upper", str.upper, 1)
+    connection.create_scalar_function("abs", math.hypot, 2)
+    connection.create_collation("by_length", lambda a, b: len(a) - len(b))
+
+
+@pytest.mark.parametrize(
+    ("sql", "name"),
+    [
+        ("INSERT INTO t (v) VALUES (TWICE(2))", "twice"),
+        ("SELECT * FROM loud", "upper"),
+        ("SELECT abs(3, 4)", "abs"),
+        ("SELECT v FROM t ORDER BY v COLLATE by_length", "by_length"),
+    ],
+)
+def test_an_entry_of_0_4_that_has_needed_a_hook_stops_the_server_and_nothing_else_does(monkeypatch, sql, name):
+    monkeypatch.setattr(apsw, "connection_hooks", [add_functions])
+    kind = machine(f"{COUNTED}; CREATE VIEW loud AS SELECT upper('é')")
+    log = log_of_0_4(kind)
+    with contextlib.suppress(InvalidStatement):
+        Log(kind).call(Base.write, sql)
+    with contextlib.suppress(InvalidStatement):
+        log.ask(Base.read, sql)
+    with pytest.raises(InvalidStatement, match="no such function: typo"):
+        log.call(Base.write, "SELECT typo(lower('A'))")
+    with pytest.raises(DatabaseFailed, match=f"gets {name} from apsw.connection_hooks"):
+        log.call(Base.write, sql)
+
+
+def test_a_hook_that_fails_may_have_added_any_missing_function(monkeypatch):
+    monkeypatch.setattr(apsw, "connection_hooks", [lambda connection: connection.execute("SELECT * FROM t")])
+    log = log_of_0_4(machine(COUNTED))
+    assert log.call(Base.write, "SELECT lower('A')") == [["a"]]
+    with pytest.raises(DatabaseFailed, match="gets twice from"):
+        log.call(Base.write, "SELECT twice(2)")
 
 
 class Zeros(apsw.zeroblob):

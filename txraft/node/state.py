@@ -176,6 +176,8 @@ class State:
     def _note_activation(self, index: int, code: Activate) -> None:
         """Note that the entry at `index` has activated `code`, from `code.first_index` on. That may be in the past."""
         is_first, first_index = not self.activations, code.first_index
+        if not is_first and self.extras.txraft_files is not None:
+            self.extras.txraft_files.note_switch(self.activations[-1].modules, code.modules)
         self.activations.append(code)
         if self.unconfirmed_index >= first_index:
             self.confirm()

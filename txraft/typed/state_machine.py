@@ -77,7 +77,7 @@ from txraft.typed.versions.additions import Added, Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switches, Switching, changes_of_version, require_log_fit
 from txraft.typed.versions.run_migration import copy_as
-from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades
+from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
 from txraft.typed.versions.token_floor import Floor, has_counters
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
@@ -619,6 +619,9 @@ class TypedStateMachine(MachineExtras):
             self._upgrades[level, is_version_due] = self._make_upgrade(level, is_version_due)
         return self._upgrades[level, is_version_due]
 
+    def versions_entry(self, with_revision: bool) -> bytes:
+        return self._make_upgrade(Level.V0_3, True, with_revision)
+
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Activate the versions of the machine and its parts."""
         entries, before = {"": entry, **entry.parts}, self.versions()
@@ -771,11 +774,13 @@ class TypedStateMachine(MachineExtras):
             if path in self._schemas and target in self._schemas[path].methods
         }
 
-    def _make_upgrade(self, level: int, with_version: bool) -> bytes:
+    def _make_upgrade(self, level: int, with_version: bool, with_revision: bool = True) -> bytes:
         schemas = self._own if with_version or self.active is None else self._schemas
         if self._layout.is_new and schemas is self._own:
             # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
             level = max(level, Level.V0_3)
+        if not with_revision:
+            schemas = without_new_revision(schemas, self._schemas)
         new, before, entries = parts_in(make(self.running_class)), self.versions(), {}
         for path, schema in schemas.items():
             part = self._layout.parts[path]
@@ -941,6 +946,8 @@ class _Restoring:
         set_state(replica.machine, state)
         replica._follow(head.in_force)
         replica.machine._position = head.index, head.time_ms, head.elapsed_ms
+        if replica.transactions is not None:
+            replica.transactions.store.mend_indexes()
         replica.switching.restore(head.switches)
         replica.floor = head.floor
         is_later = any(replica._own[path].version > version for path, version in replica.versions().items())

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
-from txraft.parts.database import dates, values
+from txraft.parts.database import dates, hooks, values
 from txraft.parts.database.engine import apsw, connect, own_parameter, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
 from txraft.parts.database.tokens import lower, shown, words
@@ -62,6 +62,7 @@ _REFUSED = {
     **dict.fromkeys(["load_extension", "fts3_tokenizer", "fts5_locale", "rtreecheck"], "leave it out"),
     **dict.fromkeys(["sqlite_log", "sqlite_compileoption_get", "sqlite_compileoption_used"], "leave it out"),
 }
+_REPLACED = {"random", "randomblob", *_NOW, *_REFUSED, *dates.WITHOUT_MODIFIERS}
 _PRAGMAS = {f"pragma_{name}" for name in connect(":memory:").pragma("pragma_list")}
 """
 The pragmas that can be read as tables.
@@ -92,6 +93,8 @@ class Connection:
     :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
         write, SQLite rolls the whole transaction back.
     :ivar sql: the statement that runs, or the last one.
+    :ivar hooked: the function or collation that release 0.4 took from a hook for the statement that was checked last;
+        empty if there is none. See `txraft.parts.database.hooks`.
     :ivar revision: the revision whose rules this connection follows; see `txraft.typed.model.revisions`.
     :param machine: the `Database`, which has `now`, `random` and the active revision. None: use the rules of revision
         1, which are enough to make tables and to read them.
@@ -101,7 +104,8 @@ class Connection:
         self.pages, self.sql, self._machine = pages, "", machine
         self.is_late: Callable[[], bool] = bool
         self.checked: dict[str, Statement] = {}
-        self._verb = self._refusal = ""
+        self.hooked = self._verb = self._refusal = ""
+        self._called: set[str] = set()  # The functions in the statement that was compiled last.
         self.revision: int = 1 if machine is None else machine._txraft_revision
         self._schema_verbs = _SCHEMA | {"reindex"} if self.revision >= 3 else _SCHEMA
         self._is_now_constant = self._has_changed_schema = False
@@ -225,7 +229,7 @@ class Connection:
 
         :raises InvalidStatement: it is wrong, or could differ between servers.
         """
-        self.sql, tokens = sql, words(sql)
+        self.sql, self.hooked, tokens = sql, "", words(sql)
         verb = tokens[0] if tokens else ""
         is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= _ROWS
         if verb not in _ROWS | self._schema_verbs and not is_plan:
@@ -251,7 +255,7 @@ class Connection:
             self._fixed += dates.fixed_calls(sql)
         elif statement.writes and self._fixed:
             self._respelled[sql] = dates.with_plain_now(sql, self._fixed)
-        if verb in _ROWS:
+        if verb in _ROWS and not self.hooked:
             self.checked[sql] = statement
         return statement
 
@@ -265,12 +269,13 @@ class Connection:
 
         cursor = self.raw.cursor()
         cursor.exec_trace = stop
-        self._verb, self._refusal = verb, ""
+        self._verb, self._refusal, self._called = verb, "", set()
         try:
             cursor.execute(sql, parameters, can_cache=False)
         except apsw.ExecTraceAbort:
-            pass
+            self._note_hooks("")
         except (apsw.SQLError, apsw.AuthError) as error:
+            self._note_hooks(str(error))
             raise self._invalid(self._refusal or str(error)) from None
         except Exception as error:
             raise self._error(error) from None
@@ -279,12 +284,18 @@ class Connection:
             cursor.close(True)
         return found[0]
 
+    def _note_hooks(self, error: str) -> None:
+        if self.revision < 3 and self._machine is not None:
+            self.hooked = hooks.needed(self._called - _REPLACED, error)
+
     def _authorize(self, action: int, first: str | None, second: str | None, database: str | None, _: object) -> int:
         # Authorize only during `check`. ALTER and DROP are exempt, since SQLite executes them with internal functions
         # and tables.
         if self._verb in ("", "alter", "drop"):
             return apsw.SQLITE_OK
         why, name = "", lower(first or "")
+        if action == apsw.SQLITE_FUNCTION:
+            self._called.add(lower(second or ""))
         if action == apsw.SQLITE_FUNCTION and lower(second or "") in _REFUSED:
             why = _why_refused(lower(second or ""))
         elif action == apsw.SQLITE_CREATE_VTABLE:

@@ -34,7 +34,7 @@ class Database(Machine):
         machine.
     """
 
-    _txraft_revision = 3
+    _txraft_revision = 4
 
     def __init__(self, schema: str = "", *, max_bytes: int = MAX_BYTES) -> None:
         if not isinstance(schema, str) or not schema.strip():
@@ -65,7 +65,7 @@ class Database(Machine):
             rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
         else:
             rows, statement = self._outside(sql, parameters)
-        return rows if into is None else converted(rows, statement.columns, into, self._txraft_revision >= 3)
+        return rows if into is None else converted(rows, statement.columns, into, self._txraft_revision)
 
     def executemany(self, sql: str, parameters: Iterable[Sequence[object] | dict[str, Any]]) -> None:
         """Run one statement for each tuple or dict of parameters. See `execute`."""

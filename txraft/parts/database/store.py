@@ -18,7 +18,7 @@ from typing import Any
 from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement, Stopped
-from txraft.parts.database import extending, indexes, schema
+from txraft.parts.database import extending, hooks, indexes, schema
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import apsw, forking
@@ -199,7 +199,7 @@ class Store:
             connection = self.connection
         parameters = parameters and checked(parameters)
         try:
-            statement = connection.checked.get(sql) or connection.check(sql, parameters)
+            statement = connection.checked.get(sql) or self._check(connection, sql, parameters)
             if statement.writes and not self._is_migrating:
                 self._prepare_write(connection, statement, sql)
             elif statement.changes_schema and connection.revision >= 3:
@@ -215,6 +215,13 @@ class Store:
                 self.interrupted = self.interrupted or shown(sql)
                 raise DatabaseError(self._too_slow(sql)) from None
             raise
+
+    def _check(self, connection: Connection, sql: str, parameters: Any) -> Statement:
+        try:
+            return connection.check(sql, parameters)
+        finally:
+            if connection.hooked and not self._is_query:
+                raise hooks.refusal(sql, connection.hooked) from None
 
     def _require_transaction(self, connection: Connection) -> None:
         if (self._marked or self._sharing) and not connection.raw.in_transaction:
@@ -451,13 +458,27 @@ class Store:
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         with self._guarded():
-            tables = indexes.computing_tables(self.connection)
+            tables = [*indexes.computing(self.connection)]
 
         def find(is_late: Callable[[], bool]) -> list[str]:
             with self._guarded(), contextlib.closing(Connection(self.freeze(), self._part)) as connection:
                 return indexes.stale(connection, tables, is_late)
 
         return find if tables else None
+
+    def mend_indexes(self) -> None:
+        if indexes.writer_of(self.connection.pages) != VERSION:
+            self._reindex(indexes.mend)
+
+    def rebuild_indexes(self) -> None:
+        if self._part._txraft_revision >= 4:
+            self._reindex(indexes.rebuild)
+
+    def _reindex(self, how: Callable[[Connection], None]) -> None:
+        pages = self.detach()
+        with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
+            how(connection)
+        self.install(pages)
 
     def freeze(self) -> Pages:
         return self._flushed().pages.freeze()

@@ -90,17 +90,20 @@ def _stored(number: int, value: object) -> Any:
 # -- rows
 
 
-def converted(rows: list[Any], columns: tuple[str, ...], into: Any, is_exact: bool) -> list[Any]:
+def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: int) -> list[Any]:
     """
     Return an object for each row.
 
-    :param is_exact: refuse the texts that msgspec reads as in JSON: Base64 for bytes, and `null` for None.
+    msgspec reads a text as Base64 for bytes, and `null` in any case as None. From revision 3 on, these are errors.
+    Revision 4 allows the two texts that have no other meaning: an empty one for bytes, and JSON's `null`.
     """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
     try:
-        for at, is_binary in _misread_columns(into, columns) if is_exact and rows else ():
+        for at, is_binary, allowed in _misread_columns(into, columns) if revision >= 3 and rows else ():
             for text in (row[at] for row in rows if type(row[at]) is str):
+                if text == allowed and revision >= 4:
+                    continue
                 if is_binary:
                     raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
                 if len(text) == 4 and text.lower() == "null":
@@ -112,8 +115,12 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, is_exact: bo
 
 
 @functools.lru_cache(maxsize=1024)
-def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, bool]]:
-    """Return each column whose field takes bytes or None, but no `str`: its number, and whether it takes bytes."""
+def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, bool, str | None]]:
+    """
+    Return each column whose field takes bytes or None, but no `str`.
+
+    An item has its number, whether it takes bytes, and the text that revision 4 allows.
+    """
     found = []
     records = _choices(kinds.type_info(into))
     for at, column in enumerate(columns):
@@ -122,8 +129,15 @@ def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, boo
             continue
         is_binary = any(isinstance(each, _BINARY) for each in choices)
         if is_binary or any(isinstance(each, kinds.NoneType) for each in choices):
-            found.append((at, is_binary))
+            found.append((at, is_binary, "" if is_binary else None if any(map(_has_null, choices)) else "null"))
     return found
+
+
+def _has_null(kind: Any) -> bool:
+    """Return whether the text `null` is a value of an enum or a `Literal`."""
+    if isinstance(kind, kinds.EnumType):
+        return any(member.value == "null" for member in kind.cls)
+    return isinstance(kind, kinds.LiteralType) and "null" in kind.values
 
 
 def _fields(record: Any, column: str) -> Sequence[Any]:

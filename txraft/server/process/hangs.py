@@ -44,7 +44,11 @@ _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
 """The methods of a state machine that a node calls outside of any entry."""
 _OF_NODE = ("txraft.node.", "txraft.sessions.")
 _CALLERS = (*_OF_NODE, "txraft.typed.")
-_OF_VERSIONS = ("txraft.typed.versions.migration_entries", "txraft.parts.database.extending")
+_OF_VERSIONS = (
+    "txraft.typed.versions.migration_entries",
+    "txraft.parts.database.extending",
+    "txraft.parts.database.indexes",
+)
 """These modules change a version, which may take long, and must not be skipped."""
 _OF_SCRIPTS = "txraft.kv.store.scripts"
 _DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")

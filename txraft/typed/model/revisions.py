@@ -4,9 +4,9 @@ How txraft changes its own parts without touching the classes that users derive 
 `version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. A revision becomes active like a
 version, and a part's methods see the active revision in that attribute.
 
-All parts share one count, with one number for each release: 2 for 0.4, and 3 for 0.5. A part that changes takes its
-release's number, even if it skips some. So each change raises the highest revision in a machine. The leader needs only
-that highest revision to compare the members.
+All parts share one count, with one number for each release: 2 for 0.4, 3 for 0.5, and 4 for 0.6. A part that changes
+takes its release's number, even if it skips some. So each change raises the highest revision in a machine. The leader
+needs only that highest revision to compare the members.
 
 A user's subclass may already have a name that a later revision adds. So new private names begin with two underscores.
 New public names are listed in `_txraft_added`, and the subclass's meaning wins (`give_way`).
@@ -19,6 +19,9 @@ from collections.abc import Iterable
 
 REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
+
+OF_0_5 = 3
+"""The revision of release 0.5. Beside members of that release, versions and migrations go on with it."""
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
 """

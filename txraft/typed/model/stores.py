@@ -66,7 +66,7 @@ class Store(Nested, Protocol):
     :ivar trouble: the error with which the store has failed on this server. From then on, each method raises it, even
         if a command has caught it.
     :ivar on_trouble: called once, with that error.
-    :ivar is_active: whether the active version has the store. That only changes messages.
+    :ivar is_active: whether the active version has the store.
     :ivar interrupted: the statement at which the last query was interrupted; empty if it wasn't.
     :ivar installs: how often its content was replaced.
     :ivar libraries: the names and versions of the libraries on which its results depend, such as SQLite.
@@ -139,6 +139,12 @@ class Store(Nested, Protocol):
 
         The function calls its argument now and then, and gives up if that returns True.
         """
+
+    def mend_indexes(self) -> None:
+        """Call this after a restore. If other `libraries` have written the content, rebuild its stale indexes."""
+
+    def rebuild_indexes(self) -> None:
+        """Call this at the entry that activates other `libraries`, so that indexes have the same size everywhere."""
 
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
@@ -365,6 +371,13 @@ class Files:
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
         """See `Store`. The child of a migration may make the first store."""
         return (self.store or self._unused).forking()
+
+    def note_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
+        """Call this when an entry activates code. The arguments are `Code.modules` of the old code and the new one."""
+        if (store := self.store) is not None and store.is_active:
+            shared = before.keys() & now.keys()
+            if any(name in shared and before[name] != now[name] for name, _ in store.libraries):
+                store.rebuild_indexes()
 
     def hold(self) -> object:
         """Call this before a fork, and keep the result until the child has ended. :raises DatabaseFailed:"""

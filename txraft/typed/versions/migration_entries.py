@@ -35,7 +35,7 @@ from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
-from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades
+from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades, without_new_revision
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
@@ -120,7 +120,7 @@ class Switching:
     ) -> None:
         self._replica, self._lineage = replica, lineage
         self._closed = {each: (renumbered(each.old, each.new), incomplete(each)) for each in lineage.migrations}
-        self._offers = {each: _offer_of(each, lineage.schemas(each.new), it) for each, it in self._closed.items()}
+        self._texts = {each: _text_of(each) for each in lineage.migrations}
         self.old_files = ", ".join(dict.fromkeys(_copy_of(each.old, lineage.newest) for each in lineage.migrations))
         self.state = Switches()
         self._attempt: Attempt | None = None
@@ -128,15 +128,24 @@ class Switching:
     @property
     def _due(self) -> Migration | None:
         replica = self._replica
-        # Even the old class may have a higher version than the cluster. Then that version must be activated first.
-        if replica.upgrade is not None or replica.active is None or not self._offers:
+        if replica.active is None or not self._texts:
             return None
+        # Even the old class may have a higher version than the cluster. Then that version must be activated first.
+        if replica.upgrade is not None:
+            own, active = self._schemas_of(replica.running_class), replica.active.schemas
+            if own.keys() != active.keys() or any(own[path].is_ahead_of(active[path]) for path in own):
+                return None
         return self._lineage.following(replica.running_class)
+
+    def _schemas_of(self, kind: Any) -> dict[str, Schema]:
+        """Return the schemas of a class. If a revision waits for some member, a migration goes on without it."""
+        own, active = self._lineage.schemas(kind), self._replica.active
+        return own if self._replica.upgrade is None or active is None else without_new_revision(own, active.schemas)
 
     @property
     def offer(self) -> str:
         due = self._due
-        return "" if due is None else self._offers[due]
+        return "" if due is None else _offer_of(self._texts[due], self._schemas_of(due.new), self._closed[due])
 
     @property
     def title(self) -> str:
@@ -172,7 +181,7 @@ class Switching:
         return SWITCH + _entries.encode(self._begin(due))
 
     def _begin(self, due: Migration) -> Begin:
-        return Begin(self._replica.versions(), self._lineage.schemas(due.new), self.offer, *self._closed[due])
+        return Begin(self._replica.versions(), self._schemas_of(due.new), self.offer, *self._closed[due])
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
@@ -405,9 +414,12 @@ def _copy_of(old: Any, newest: Any) -> str:
     return package if getattr(sys.modules.get(package), old.__name__, None) is old else module
 
 
-def _offer_of(migration: Migration, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
+def _text_of(migration: Migration) -> str:
     code = fingerprinted(migration.new)
-    text = repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
+    return repr((version_of(migration.old), version_of(migration.new), code and code.fingerprint, migration.source))
+
+
+def _offer_of(text: str, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
     # A new part begins with the leader's revision, so all members must have the same one. Release 0.4 has revision 2 at
     # most, and doesn't put it into the offer.
     if (revision := max(each.revision for each in schemas.values())) > 2:

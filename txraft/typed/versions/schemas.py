@@ -25,7 +25,7 @@ from txraft.typed.model.machine import Machine
 from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import Part, full_name, layout_of
 from txraft.typed.model.parts import methods_of as methods_of
-from txraft.typed.model.revisions import REVISION, revision_of
+from txraft.typed.model.revisions import OF_0_5, REVISION, revision_of
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.snapshots.digest import outline_of
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
@@ -148,6 +148,16 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     if (revision := revision_of(part.machine._txraft_revision, classes_in(types_in(part)))) > 1:
         constants[REVISION] = _any.encode(revision)
     return Schema(version, methods, attributes, wakes, "", constants)
+
+
+def without_new_revision(own: Mapping[str, Schema], active: Mapping[str, Schema]) -> dict[str, Schema]:
+    """Return the schemas `own`, with no revision that a member of release 0.5 or later may lack."""
+    most = max([OF_0_5, *(each.revision for each in active.values())])
+    lowered = {REVISION: _any.encode(most)}
+    return {
+        path: msgspec.structs.replace(each, constants=each.constants | lowered) if each.revision > most else each
+        for path, each in own.items()
+    }
 
 
 def types_of(machine: Any) -> list[Any]:
