@@ -2,6 +2,7 @@
 Clients of typed state machines.
 
 - `protocol`: decides what to send where, without I/O. Start here. `txraft.typed.calls.wire` has its messages.
+- `server_choice`: which server `protocol` connects to, and when.
 - `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs.
 - `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.

@@ -27,6 +27,7 @@ from math import inf
 import attrs
 import msgspec
 
+from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice, pause_s
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
@@ -37,12 +38,11 @@ from txraft.errors import (
     SessionExpired,
     Unavailable,
 )
-from txraft.net.addresses import format_address, parse_address
+from txraft.net.addresses import parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
 from txraft.typed.calls import packs
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.calls.wire import (
-    DEFAULT_PORT,
     JOINABLE,
     MAX_JOINED_BYTES,
     MAX_OVERHEAD_BYTES,
@@ -89,14 +89,6 @@ The pause doubles each time, up to `CHECK_S`. So a client that connected during 
 """
 REFRESH_S = 30.0
 """How often it does so otherwise, to learn about new servers."""
-
-MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
-"""Between two attempts. The pause doubles each time, and up to half of it is left out at random."""
-
-MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
-"""How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
-REFUSED_S = 0.1
-"""It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
 
 _WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
 
@@ -325,10 +317,7 @@ class ClientProtocol:
     def __init__(
         self, servers: str, rng: random.Random, timeout_s: float = TIMEOUT_S, login: tuple[str, str] = ("", "")
     ) -> None:
-        if not isinstance(servers, str):
-            raise TypeError(f"servers is {servers!r}; use a text, such as '10.0.0.1:29921,10.0.0.2:29921'")
-        self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
-        rng.shuffle(self._configured)
+        self._choice = ServerChoice(servers, rng)
         self._rng = rng
         self._timeout_s = timeout_s
         self._hello = Hello(VERSION, True, *login, packs=True)
@@ -346,15 +335,7 @@ class ClientProtocol:
         self._needs_leader = False  # Until a call that isn't a stale query.
         self._connection: _Connection | None = None
         self._must_disconnect = False
-        self._connect_at = -inf
-        self._moves = 0  # From server to server, since the last result.
         self._problem = ""
-        self._cluster_id = ""
-        self._members: list[str] = []
-        self._leader = ""
-        self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
-        # By address, how long not to go back to a server, and until when.
-        self._avoided: dict[str, tuple[float, float]] = {}
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._why_closed = ""
         self.home: Callable[[], str] = str
@@ -439,14 +420,12 @@ class ClientProtocol:
     @property
     def knows_members(self) -> bool:
         """Whether a server has named the servers of the cluster."""
-        return bool(self._members)
+        return bool(self._choice.members)
 
     def learn_from(self, other: ClientProtocol) -> None:
         """Know the servers that another client of the same cluster knows. That one may run in another thread."""
-        self._cluster_id, self._members = other._cluster_id, [*other._members]
-        self.numbering = other.numbering
-        if (connection := other._connection) is not None and connection.welcome is not None:
-            self._leader = other._leader or connection.address
+        self.numbering, connection = other.numbering, other._connection
+        self._choice.learn_from(other._choice, connection.address if connection and connection.welcome else "")
 
     def close(self, now: float, why: str = "the client was closed") -> None:
         """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
@@ -476,7 +455,7 @@ class ClientProtocol:
     def interrupted(self, now: float) -> None:
         """An exception has interrupted the driver, so data may be lost. Connect to the same server again."""
         if self._connection is not None:
-            self._leader = self._connection.address
+            self._choice.prefer(self._connection.address)
             self._leave("the last call was interrupted", now)
 
     def received(self, data: bytes, now: float) -> None:
@@ -505,7 +484,7 @@ class ClientProtocol:
         if self._connection is not None and self._connection.is_leaving and not self._connection.pending:
             # A redirect is no news if the leader keeps refusing.
             problem = self._problem
-            self._leave(f"the leader is {self._leader}", now)
+            self._leave(f"the leader is {self._choice.leader}", now)
             self._problem = problem or self._problem
         deadline = self._end_late_calls(now) if self._calls else inf
         if now >= self._retry_at:
@@ -516,7 +495,7 @@ class ClientProtocol:
             data = self._fill(connection, now)
             wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
         else:
-            data, wake_at = b"", min(self._retry_at, deadline, self._connect_at if self._calls else inf)
+            data, wake_at = b"", min(self._retry_at, deadline, self._choice.connect_at if self._calls else inf)
         ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at)
         # Last, so that Ctrl-C loses no outcome.
         self._must_disconnect, self._outcomes = False, []
@@ -526,44 +505,17 @@ class ClientProtocol:
 
     def _connect(self, now: float) -> tuple[str, int] | None:
         """Return the server to connect to, if a connection is needed now."""
-        if not self._calls or now < self._connect_at:
+        if not self._calls or now < self._choice.connect_at:
             return None
-        address, self._leader = self._leader, ""
-        if not self._may_follow(address, now):
-            address = min(self._candidates(now), key=lambda each: self._tried.get(each, 0))
-        self._tried[address] = max(self._tried.values(), default=0) + 1
+        address = self._choice.next_address(now)
         self._connection = _Connection(address, dead_at=now + CONNECT_S)
         return parse_address(address, None)
-
-    def _candidates(self, now: float) -> list[str]:
-        """
-        Return the addresses to choose from if no leader is known.
-
-        A configured address that is no member's may be a load balancer, and the only way to the servers. It may reach
-        another server each time. So it comes next whenever a member couldn't be reached.
-        """
-        last = max(self._tried, key=self._tried.__getitem__, default="")
-        if last in self._members and not self._may_follow(last, now):
-            others = [each for each in self._configured if each not in self._members and self._may_follow(each, now)]
-            if others:
-                return others
-        return [*dict.fromkeys([*self._members, *self._configured])]
-
-    def _may_follow(self, leader: str, now: float) -> bool:
-        """Whether this is the address of a leader that can be reached, as far as known."""
-        return leader != "" and now >= self._avoided.get(leader, (0, -inf))[1]
 
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
         """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
         assert self._connection is not None
-        self._avoid(self._connection.address, now, avoid_s)
+        self._choice.avoid(self._connection.address, now, avoid_s)
         self._leave(why, now)
-
-    def _avoid(self, address: str, now: float, avoid_s: float) -> None:
-        pause_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
-        if now >= until:
-            pause_s = min(2 * pause_s, MAX_AVOID_S)
-            self._avoided[address] = pause_s, now + pause_s
 
     def _leave(self, why: str, now: float) -> None:
         """End the connection. The next server gets all calls that have no outcome."""
@@ -571,8 +523,7 @@ class ClientProtocol:
         assert connection is not None
         self._must_disconnect = True
         self._problem = f"{connection.address}: {why}"
-        self._connect_at = now + (self._pause_s(self._moves) if self._moves else 0)
-        self._moves += 1
+        self._choice.left(now)
         for call in connection.pending.values():
             call.may_have_run = True
         for call in connection.watches.values():
@@ -582,9 +533,6 @@ class ClientProtocol:
         self._queries.clear()
         self._refused, self._retry_at = [], inf
         self._send_again(self._calls.values())
-
-    def _pause_s(self, attempts: int) -> float:
-        return self._rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, 10))
 
     # -- replies. These methods return why to leave this server; empty to stay.
 
@@ -600,7 +548,7 @@ class ClientProtocol:
         if call is None or type(reply) not in _REPLIES[call.kind]:
             raise ProtocolError(f"unexpected {type(reply).__name__} for request {reply.id}")
         if isinstance(reply, Result):
-            self._moves = 0
+            self._choice.moves = 0
             if call.members:
                 self._take_outcomes(call, packs.outcomes_in(reply.outcome))
                 connection.remove(call)
@@ -613,7 +561,7 @@ class ClientProtocol:
             connection.remove(call)
             self._unconfirm(call, now)
             return self._take_refusal(call, reply, now)
-        self._moves = 0
+        self._choice.moves = 0
         if isinstance(reply, Unchanged):
             call.is_unchanged = True
             return ""
@@ -665,42 +613,23 @@ class ClientProtocol:
     def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
         if welcome.version != VERSION:
             return f"the server speaks version {welcome.version} of the protocol, and this client {VERSION}"
-        if not self._is_our_cluster(connection.address, welcome):
-            self._members = [address for address in self._members if address != connection.address]
-            self._avoid(connection.address, now, MIN_AVOID_S)
-            return f"this server doesn't belong to the cluster {self._cluster_id}"
-        self._cluster_id = welcome.cluster_id or self._cluster_id
+        if not self._choice.accept(connection.address, welcome, now):
+            return f"this server doesn't belong to the cluster {self._choice.cluster_id}"
         connection.welcome = welcome
         connection.dead_at = inf
         connection.hello_at = now + (connection.check_s if connection.pending or connection.watches else REFRESH_S)
-        self._avoided.pop(connection.address, None)
-        self._members = list(filter(None, map(_valid_address, welcome.servers)))
-        self._leader = _valid_address(welcome.leader)
-        home = self.home()
-        # Only after a result. Otherwise, a home that refuses would get the calls back before the leader has seen them.
-        if home and home != connection.address and not self._moves:
-            self._leader = home
-        # If the leader can't be reached from here, this server may still forward requests to it.
-        can_follow = self._may_follow(self._leader, now) and not welcome.no_queries and home != connection.address
-        can_follow &= self._needs_leader
+        can_follow = self._choice.find_better(connection.address, self.home(), now)
+        can_follow &= self._needs_leader and not welcome.no_queries
         was_leaving, connection.is_leaving = connection.is_leaving, can_follow
         if can_follow and not was_leaving:
             # This server still has some time for its answers.
             connection.check_s = CHECK_S
             connection.hello_at = now + CHECK_S
-        return f"the leader is {self._leader}" if was_leaving and can_follow else ""
-
-    def _is_our_cluster(self, address: str, welcome: Welcome) -> bool:
-        """
-        Whether to use a server. Another cluster may have taken over an address that this client has only learned.
-
-        The user vouches for the configured addresses. There, a restored or recovered cluster has a new id.
-        """
-        return address in self._configured or not self._cluster_id or welcome.cluster_id in (None, self._cluster_id)
+        return f"the leader is {self._choice.leader}" if was_leaving and can_follow else ""
 
     def _take_refusal(self, call: _Call, refused: Refused, now: float) -> str:
         if refused.reason is Reason.NOT_LEADER:
-            self._leader = _valid_address(refused.leader)
+            self._choice.prefer(refused.leader)
             return refused.text or "not the leader"
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
@@ -718,7 +647,7 @@ class ClientProtocol:
             call.may_have_run |= refused.reason is Reason.OUTCOME_UNKNOWN
             self._problem = refused.text
             if not self._refused:
-                self._retry_at = now + self._pause_s(call.refusals)
+                self._retry_at = now + pause_s(self._rng, call.refusals)
             call.refusals += 1
             self._refused.append(call)
         return ""
@@ -945,11 +874,3 @@ def _request(call: _Call, lowest: int, welcome: Welcome) -> Request:
     if call.max_age_ms and welcome.answers_stale:
         return StaleQuery(call.id, call.body, call.max_age_ms)
     return Query(call.id, call.body)
-
-
-def _valid_address(text: str) -> str:
-    """Return an address that a server has sent, or an empty string if it isn't one."""
-    try:
-        return format_address(*parse_address(text, None))
-    except ValueError:
-        return ""

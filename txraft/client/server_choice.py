@@ -1,0 +1,132 @@
+"""
+Which server a client connects to, and when: the leader if it can be reached, else each known server in turn.
+
+`ClientProtocol` says what has happened to its connections. There is no I/O here.
+"""
+
+from __future__ import annotations
+
+import random
+from math import inf
+
+from txraft.net.addresses import format_address, parse_address
+from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
+
+MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
+"""Between two attempts. The pause doubles each time, and up to half of it is left out at random."""
+
+MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
+"""How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
+REFUSED_S = 0.1
+"""It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
+
+
+class ServerChoice:
+    """
+    What one client knows about the servers. `ClientProtocol` explains the arguments.
+
+    :ivar members: the addresses that a server has named last.
+    :ivar leader: the address to try next; empty if none is preferred.
+    :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
+    :ivar connect_at: the earliest time for the next attempt.
+    """
+
+    def __init__(self, servers: str, rng: random.Random) -> None:
+        if not isinstance(servers, str):
+            raise TypeError(f"servers is {servers!r}; use a text, such as '10.0.0.1:29921,10.0.0.2:29921'")
+        self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
+        rng.shuffle(self._configured)
+        self._rng = rng
+        self.cluster_id = self.leader = ""
+        self.members: list[str] = []
+        self.moves = 0
+        self.connect_at = -inf
+        self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
+        # By address, how long not to go back to a server, and until when.
+        self._avoided: dict[str, tuple[float, float]] = {}
+
+    def learn_from(self, other: ServerChoice, address: str) -> None:
+        """Know what another client knows. `address` is the server that has welcomed that client, or empty."""
+        self.cluster_id, self.members = other.cluster_id, [*other.members]
+        if address:
+            self.leader = other.leader or address
+
+    def next_address(self, now: float) -> str:
+        """Return the server for the attempt that begins now."""
+        address, self.leader = self.leader, ""
+        if not self._may_follow(address, now):
+            address = min(self._candidates(now), key=lambda each: self._tried.get(each, 0))
+        self._tried[address] = max(self._tried.values(), default=0) + 1
+        return address
+
+    def _candidates(self, now: float) -> list[str]:
+        """
+        Return the addresses to choose from if no leader is known.
+
+        A configured address that is no member's may be a load balancer, and the only way to the servers. It may reach
+        another server each time. So it comes next whenever a member couldn't be reached.
+        """
+        last = max(self._tried, key=self._tried.__getitem__, default="")
+        if last in self.members and not self._may_follow(last, now):
+            others = [each for each in self._configured if each not in self.members and self._may_follow(each, now)]
+            if others:
+                return others
+        return [*dict.fromkeys([*self.members, *self._configured])]
+
+    def _may_follow(self, leader: str, now: float) -> bool:
+        """Whether this is the address of a leader that can be reached, as far as known."""
+        return leader != "" and now >= self._avoided.get(leader, (0, -inf))[1]
+
+    def avoid(self, address: str, now: float, avoid_s: float) -> None:
+        """Follow no redirect to this server for a while: for `avoid_s` the first time."""
+        period_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
+        if now >= until:
+            period_s = min(2 * period_s, MAX_AVOID_S)
+            self._avoided[address] = period_s, now + period_s
+
+    def left(self, now: float) -> None:
+        """The client has left a server. Its first move after a result needs no pause."""
+        self.connect_at = now + (pause_s(self._rng, self.moves) if self.moves else 0)
+        self.moves += 1
+
+    def prefer(self, address: str) -> None:
+        """Try this server next, if the text is an address."""
+        self.leader = _valid_address(address)
+
+    def accept(self, address: str, welcome: Welcome, now: float) -> bool:
+        """
+        Learn the members and the leader from a server. Return False instead if it belongs to another cluster.
+
+        Another cluster may have taken over an address that this client has only learned. The user vouches for the
+        configured addresses. There, a restored or recovered cluster has a new id.
+        """
+        if address not in self._configured and self.cluster_id and welcome.cluster_id not in (None, self.cluster_id):
+            self.members = [each for each in self.members if each != address]
+            self.avoid(address, now, MIN_AVOID_S)
+            return False
+        self.cluster_id = welcome.cluster_id or self.cluster_id
+        self._avoided.pop(address, None)
+        self.members = list(filter(None, map(_valid_address, welcome.servers)))
+        self.leader = _valid_address(welcome.leader)
+        return True
+
+    def find_better(self, address: str, home: str, now: float) -> bool:
+        """Return whether `leader` is now a better server than the connected one. See `ClientProtocol.home`."""
+        # Only after a result. Otherwise, a home that refuses would get the calls back before the leader has seen them.
+        if home and home != address and not self.moves:
+            self.leader = home
+        # If the leader can't be reached from here, the connected server may still forward requests to it.
+        return self._may_follow(self.leader, now) and home != address
+
+
+def pause_s(rng: random.Random, attempts: int) -> float:
+    """Return how long to wait after so many failed attempts."""
+    return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, 10))
+
+
+def _valid_address(text: str) -> str:
+    """Return an address that a server has sent, or an empty string if it isn't one."""
+    try:
+        return format_address(*parse_address(text, None))
+    except ValueError:
+        return ""
