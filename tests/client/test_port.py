@@ -67,6 +67,7 @@ class Node:
 
     def __init__(self) -> None:
         self.meters = Meters()
+        self.typed_tunnels = SimpleNamespace()
         self.checks: list[Any] = []
         self.settings = SimpleNamespace(
             max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"
@@ -82,6 +83,9 @@ class Node:
     def _ask(self, request: object) -> Deferred[Any]:
         self.asked.append((request, Deferred()))
         return self.asked[-1][1]
+
+    def why_not_serving(self) -> None:
+        return None
 
     def open_session(self) -> Deferred[Any]:
         return self._ask("open")

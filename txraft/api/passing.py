@@ -27,16 +27,13 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.errors import NotLeader, OutcomeUnknown, Quarantined, Stopped
 from txraft.frontend import Host, User
-from txraft.node.requests.tunnels import Tunnel
+from txraft.node.requests.tunnels import IDLE_TICKS, Tunnel
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.002, 0.2
 """While no server serves, a request looks for one after a pause. The pause doubles each time."""
 
 MAX_PASSED = 2000
 """How many requests of one standby a server may have at a time."""
-
-IDLE_TICKS = 40
-"""A standby closes a tunnel after so many of its ticks without a request."""
 
 
 class _Message(msgspec.Struct, array_like=True):

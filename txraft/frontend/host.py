@@ -67,7 +67,7 @@ class Host(MultiService):
         self.submit_in_session = node.submit_in_session
         self.query: Callable[[bytes], object] = node.query
         # For txraft's own ports. A method or a documented attribute would be public.
-        self.read_each, self.tunnels = node.read_each, node.tunnels
+        self.read_each, self.tunnels, self.typed_tunnels = node.read_each, node.tunnels, node.typed_tunnels
 
     def listen(
         self,

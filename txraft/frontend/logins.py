@@ -153,6 +153,10 @@ class Logins:
             return self._users.stranger
         return self._users.get(user.name) if user.name not in self._removed else None
 
+    def named(self, name: str) -> User | None:
+        """Return the present user of a client that has logged in at another member. Empty `name`: it hasn't."""
+        return (self._users.get(name) or self._users.stranger) if self.is_ready else None
+
     # -- logins
 
     def login(self, address: str, name: str, password: bytes) -> Deferred[User | None]:

@@ -78,7 +78,7 @@ from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
-from txraft.node.requests.tunnels import Tunnels
+from txraft.node.requests.tunnels import TYPED_FRAME, Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -166,7 +166,7 @@ class RaftNode(Service):
         self._state = state = State(machine, self.sessions, code_of(type(machine)))
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
-        self.tunnels = Tunnels(server)
+        self.tunnels, self.typed_tunnels = Tunnels(server), Tunnels(server, TYPED_FRAME)
         self._disk_room = DiskRoom(log_store, clock)
         self._make_keepers(forker)
         self._make_readers(forker)
@@ -691,7 +691,8 @@ class RaftNode(Service):
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
             if not any(
-                part.receive(sender, message.payload) for part in (self.tunnels, self.deployments, self.migrations)
+                part.receive(sender, message.payload)
+                for part in (self.tunnels, self.deployments, self.migrations, self.typed_tunnels)
             ):
                 self.on_report(sender, message.payload)
         else:

@@ -6,6 +6,8 @@ result is there. So a slow request delays no other one.
 
 A client repeats each request that has no answer, in its session. So a connection can be closed at any time, and nothing
 is lost.
+
+On standby, requests go to the leader instead of the node. See `txraft.typed.relay`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from math import inf
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 
@@ -32,6 +34,7 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
+from txraft.node.requests.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
 from txraft.typed.calls.prefixes import UPGRADE
@@ -66,6 +69,7 @@ from txraft.typed.calls.wire import (
     encode,
     encode_all,
 )
+from txraft.typed.relay import Relay, Relayed, Route
 
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
@@ -96,7 +100,9 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     max_bytes = 2 * host.settings.max_command_bytes + MAX_OVERHEAD_BYTES
     # A client may have up to `MAX_PENDING` requests and `MAX_PENDING_BYTES` pending. So stop reading only above these.
     limits = ConnectionLimits(max_bytes, MAX_PENDING + 1, MAX_PENDING_BYTES + max_bytes + 1, MAX_UNREAD_BYTES, HELLO_S)
-    return host.listen(partial(ClientConnection, machine=machine), limits=limits, has_users=True)
+    factory = host.listen(partial(ClientConnection, machine=machine, relay=Relay(host)), limits=limits, has_users=True)
+    host.typed_tunnels.accept = partial(RelayedConnection, factory, machine)
+    return factory
 
 
 class ClientConnection(Connection):
@@ -105,11 +111,16 @@ class ClientConnection(Connection):
     how_to_log_in = "this cluster has users; pass your user and password, as in connect(..., user=..., password=...)"
     may_pause = False
     delays_stop = False
+    _limits_watches = True
 
-    def __init__(self, factory: ConnectionFactory, address: str, machine: object) -> None:
+    def __init__(self, factory: ConnectionFactory, address: str, machine: object, relay: Relay | None = None) -> None:
         super().__init__(factory, address)
         self._machine: Any = machine
         self._reader: Reader[Request] = Reader(Request, self.limits.request_bytes)
+        self._relay = relay
+        # Whether this server served at the last `Hello`. That saves each request the question. If the server has
+        # stopped serving since, it refuses, and the client connects again.
+        self._serves = True
         self._client_joins = False
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # When the client may get `Costs` next.
@@ -137,7 +148,7 @@ class ClientConnection(Connection):
             requests, user = self._reader.feed(data), self.user
             lone: Any = requests[0] if len(requests) == 1 else None
             # A pack goes through `_take_all`, which also sends `Costs`.
-            if type(lone) in JOINABLE and user is not None and user.may_write:
+            if type(lone) in JOINABLE and user is not None and user.may_write and self._serves:
                 self._ask_alone(lone)
             else:
                 self._take_all(requests)
@@ -172,12 +183,15 @@ class ClientConnection(Connection):
             self.allow_silence()
             self._client_joins = request.joins
             self._costs_at = -inf if request.packs else inf
+            self._serves = self.host.why_not_serving() is None
             self._greet(request)
             return
         if refusal := self._refusal_for(request):
             self._send(refusal)
             return
         match request:
+            case StaleQuery() | Open() if not self._serves and (route := self._route()):
+                self._pass_on(route, request)
             case StaleQuery():
                 size = len(request.body)
                 self.pending += 1
@@ -191,6 +205,21 @@ class ClientConnection(Connection):
             case Open():
                 self.pending += 1
                 self.host.open_session().addBoth(self.answer, request.id)
+
+    # -- on standby
+
+    def _route(self) -> Route | None:
+        return self._relay.route() if self._relay is not None else None
+
+    @property
+    def _user_name(self) -> str:
+        return self.user.name if self.user is not None and self.user.password else ""
+
+    def _pass_on(self, route: Route, request: Open | Query | StaleQuery) -> None:
+        size = 0 if isinstance(request, Open) else len(request.body)
+        self.pending += 1
+        self.pending_bytes += size
+        route.ask(self._user_name, request).addCallback(self.answer, request.id, size)
 
     # -- users
 
@@ -253,12 +282,23 @@ class ClientConnection(Connection):
         Give the node a group of commands, or of queries. A group takes much less time than its requests one by one.
         """
         size = sum([len(request.body) for request in group])
+        route = None if self._serves else self._route()
+        if route is not None and isinstance(group[0], Query):
+            for query in group:
+                self._pass_on(route, query)
+            return
         if isinstance(group[0], Query):
             self.pending += len(group)
             self.pending_bytes += size
             self.host.read_each([query.body for query in group], partial(self._answer_queries, group))
             return
-        outcome = self.host.propose_in_sessions(_entries(group)).addCallback(self._tell_costs)
+        # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
+        entries = _entries(group)
+        outcome: Deferred[Any]
+        if route is None:
+            outcome = self.host.propose_in_sessions(entries).addCallback(self._tell_costs)
+        else:
+            outcome = gatherResults([route.ask(self._user_name, command) for command in group])
         # Each call of a pack may have a long result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
@@ -282,7 +322,7 @@ class ClientConnection(Connection):
     def _begin_watch(self, watch: Watch) -> None:
         if watch.id in self._watches:
             raise ProtocolError(f"there already is a watch {watch.id}")
-        if len(self._watches) >= MAX_WATCHES:
+        if len(self._watches) >= MAX_WATCHES and self._limits_watches:
             why = f"this client already has {MAX_WATCHES} watches; end some, or use another client"
             self._send(Refused(watch.id, Reason.REFUSED, why))
             return
@@ -294,7 +334,11 @@ class ClientConnection(Connection):
         def is_news(outcome: object) -> bool:
             return not isinstance(outcome, bytes) or digest(outcome) != watch.seen
 
-        outcome = self.host.watch(watch.request, is_news, partial(self._send, Unchanged(watch.id)))
+        unchanged = partial(self._send, Unchanged(watch.id))
+        if not self._serves and (route := self._route()):
+            outcome = route.ask(self._user_name, watch, unchanged)
+        else:
+            outcome = self.host.watch(watch.request, is_news, unchanged)
         self._watches[watch.id] = outcome
         outcome.addBoth(self._end_watch, watch.id).addErrback(self.abort)
 
@@ -366,6 +410,8 @@ class ClientConnection(Connection):
             return Result(request_id, outcome)
         if isinstance(outcome, bytes) and outcome.startswith(b"?"):
             return self._unknown_call(request_id, outcome)
+        if isinstance(outcome, Result | Refused | Opened):
+            return msgspec.structs.replace(outcome, id=request_id)
         if isinstance(outcome, Session):
             return Opened(request_id, outcome.id, self.host.settings.max_session_answers)
         if isinstance(outcome, Failure | Exception):
@@ -407,6 +453,46 @@ class ClientConnection(Connection):
     def _send(self, reply: Reply) -> None:
         self.send(encode(reply))
         self.regulate()
+
+
+class RelayedConnection(ClientConnection):
+    """
+    The requests of all clients of one standby. The standby applies the limits of each client.
+
+    The port doesn't count this connection. It lasts as long as its tunnel.
+    """
+
+    _limits_watches = False
+    _decode = msgspec.msgpack.Decoder(Relayed).decode
+
+    def __init__(self, factory: ConnectionFactory, machine: object, tunnel: Tunnel) -> None:
+        super().__init__(factory, f"a client of {tunnel.peer_id}", machine)
+        self._tunnel, self.transport, self.is_connected = tunnel, self, True
+        tunnel.on_message, tunnel.on_closed = self._receive, self.connectionLost
+
+    def _receive(self, data: bytes) -> None:
+        if self.is_connected:
+            message = self._decode(data)
+            # The standby may have yet to apply a change of this user.
+            self.user = self.host.logins.named(message.user)
+            self._take_all([message.request])
+
+    def _reply(self, outcome: object, request_id: int) -> Reply:
+        if self._tunnel.outgoing_bytes >= self.limits.unread_bytes:
+            why = f"too many results are on their way to {self._tunnel.peer_id}"
+            return Refused(request_id, Reason.OUTCOME_UNKNOWN, why)
+        return super()._reply(outcome, request_id)
+
+    def send(self, data: bytes) -> None:
+        """Send replies to the standby."""
+        self._tunnel.send(data)
+
+    def regulate(self) -> None:
+        """Do nothing: a tunnel can't pause. The node refuses what exceeds its limits."""
+
+    def abortConnection(self) -> None:
+        """Close the tunnel. `Connection` asks this of its transport after an error."""
+        self._tunnel.close()
 
 
 class _Lone(msgspec.Struct):

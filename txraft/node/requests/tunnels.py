@@ -10,7 +10,7 @@ work and are authenticated. They have two drawbacks, which a tunnel hides:
   in order. Each end has a random number, and the two exchange them before the first message. So a delayed frame can't
   be taken for one of a later tunnel.
 
-Frames are the payloads of `Report`s. They go only to servers with `Level.V0_5`.
+Frames are the payloads of `Report`s. They go only to servers whose release has that kind of tunnel.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.node.local_server import LocalServer
 
-FRAME = b"\xd4"
-"""How the payload of a `Report` begins if it is a `_Frame`."""
+FRAME, TYPED_FRAME = b"\xd4", b"\xd5"
+"""How the payload of a `Report` begins if it is a `_Frame`: of a tunnel for HTTP, and of one for typed clients."""
+
+_LEVELS = {FRAME: Level.V0_5, TYPED_FRAME: Level.V0_6}
 
 PIECE_BYTES = 64 << 10
 WINDOW = 4
@@ -38,6 +40,9 @@ FULL_BYTES = 16 << 20
 
 TICK_S = 0.25
 """At this interval, each end checks the link and sends a frame, even an empty one."""
+
+IDLE_TICKS = 40
+"""A standby closes a tunnel after so many of its ticks without a request."""
 
 _OVERHEAD_BYTES = 8
 
@@ -67,23 +72,24 @@ class Tunnel:
     """
     One end of a tunnel. Its user sets the three callbacks.
 
+    :ivar outgoing_bytes: how much waits to be sent.
     :ivar on_message: gets each message of the other end. If it raises an exception, the tunnel closes.
     :ivar on_tick: called every `TICK_S`.
     :ivar on_closed: called once. Any message that was sent may or may not have arrived.
     """
 
-    def __init__(self, server: LocalServer, peer_id: str, target: int = 0) -> None:
+    def __init__(self, server: LocalServer, send: Callable[[str, _Frame], None], peer_id: str, target: int = 0) -> None:
         self.peer_id, self.source, self.target = peer_id, secrets.randbits(63) + 1, target
         self.is_closed = False
         self.on_message: Callable[[bytes], None] = lambda message: None
         self.on_tick: Callable[[], None] = lambda: None
         self.on_closed: Callable[[], None] = lambda: None
-        self._server = server
+        self._server, self._send = server, send
         self._piece_bytes = min(PIECE_BYTES, server.settings.max_append_bytes)
         self._outgoing: deque[memoryview] = deque()
         self._incoming: list[_Frame] = []
         self._begun: list[bytes] = []
-        self._outgoing_bytes = self._sent = self._confirmed = self._received = self._silent_ticks = 0
+        self.outgoing_bytes = self._sent = self._confirmed = self._received = self._silent_ticks = 0
         self._is_armed, self._owes_frame = False, True
         self._next_tick = server.clock.callLater(TICK_S, self._tick)
         self._arm()
@@ -91,13 +97,13 @@ class Tunnel:
     @property
     def has_space(self) -> bool:
         """Whether the other end has answered, and the tunnel is neither closed nor full."""
-        return bool(self.target) and not self.is_closed and self._outgoing_bytes < FULL_BYTES
+        return bool(self.target) and not self.is_closed and self.outgoing_bytes < FULL_BYTES
 
     def send(self, message: bytes) -> None:
         """Send a message of any length, at the end of this reactor turn or later."""
         if not self.is_closed:
             self._outgoing.append(memoryview(message))
-            self._outgoing_bytes += len(message)
+            self.outgoing_bytes += len(message)
             self._arm()
 
     def close(self) -> None:
@@ -107,7 +113,7 @@ class Tunnel:
         self.is_closed, self._outgoing, self._begun = True, deque(), []
         if self._next_tick.active():
             self._next_tick.cancel()
-        _send(self._server, self.peer_id, _Frame(self.source, self.target, is_closed=True))
+        self._send(self.peer_id, _Frame(self.source, self.target, is_closed=True))
         self.on_closed()
 
     def receive(self, frame: _Frame) -> None:
@@ -155,7 +161,7 @@ class Tunnel:
         while self._outgoing and space > 0:
             message = self._outgoing.popleft()
             pieces.append(bytes(message[:space]))
-            self._outgoing_bytes -= len(pieces[-1])
+            self.outgoing_bytes -= len(pieces[-1])
             if len(message) > space:
                 self._outgoing.appendleft(message[space:])
                 return pieces, True
@@ -164,7 +170,7 @@ class Tunnel:
 
     def _send_frame(self, pieces: list[bytes], is_cut: bool) -> None:
         self._owes_frame = False
-        _send(self._server, self.peer_id, _Frame(self.source, self.target, self._sent, self._received, pieces, is_cut))
+        self._send(self.peer_id, _Frame(self.source, self.target, self._sent, self._received, pieces, is_cut))
 
     def _tick(self) -> None:
         """Send a keep-alive, and close the tunnel if the peer is gone. A pause of this process counts as one tick."""
@@ -184,29 +190,18 @@ def _is_linked(server: LocalServer, peer_id: str) -> bool:
     return server.live is not None and server.transport.link_status(peer_id) == "connected"
 
 
-def _is_too_old(server: LocalServer, peer_id: str) -> bool:
-    known = server.transport.identities().get(peer_id)
-    return known is not None and known.level < Level.V0_5
-
-
-def _send(server: LocalServer, peer_id: str, frame: _Frame) -> None:
-    if server.live is not None and not _is_too_old(server, peer_id):
-        server.transport.send(peer_id, Report(FRAME + msgspec.msgpack.encode(frame)))
-        server.transport.flush()
-
-
 class Tunnels:
     """
-    The tunnels of one server: at most one to each member, and one from each.
+    One server's tunnels of one kind: at most one to each member, and one from each.
 
     :ivar accept: gets each tunnel that another member opens. None: this server takes none.
     :ivar is_needed: returns whether a client's request needs a tunnel. A server that stops keeps its links for it.
     """
 
-    def __init__(self, server: LocalServer) -> None:
+    def __init__(self, server: LocalServer, prefix: bytes = FRAME) -> None:
         self.accept: Callable[[Tunnel], object] | None = None
         self.is_needed: Callable[[], bool] = lambda: False
-        self._server = server
+        self._server, self._prefix = server, prefix
         self._opened: dict[str, Tunnel] = {}
         self._accepted: dict[str, Tunnel] = {}
 
@@ -222,16 +217,22 @@ class Tunnels:
         return None if raft is None or raft.leader_id == raft.server_id else raft.leader_id
 
     def is_too_old(self, peer_id: str) -> bool:
-        """Return whether a member is known to run a release without tunnels."""
-        return _is_too_old(self._server, peer_id)
+        """Return whether a member is known to run a release without these tunnels."""
+        known = self._server.transport.identities().get(peer_id)
+        return known is not None and known.level < _LEVELS[self._prefix]
+
+    def _send(self, peer_id: str, frame: _Frame) -> None:
+        if self._server.live is not None and not self.is_too_old(peer_id):
+            self._server.transport.send(peer_id, Report(self._prefix + msgspec.msgpack.encode(frame)))
+            self._server.transport.flush()
 
     def open(self, peer_id: str) -> Tunnel:
         """Return a new tunnel to a member. It replaces the last one."""
-        return _replace(self._opened, Tunnel(self._server, peer_id))
+        return _replace(self._opened, Tunnel(self._server, self._send, peer_id))
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a tunnel's frame, and return whether it is one."""
-        if not payload.startswith(FRAME):
+        if not payload.startswith(self._prefix):
             return False
         try:
             frame = _frames.decode(payload[1:])
@@ -252,9 +253,9 @@ class Tunnels:
         """Accept a new tunnel, or tell the sender that this end doesn't exist."""
         raft = self._server.raft
         if frame.target or self.accept is None or raft is None or sender not in raft.membership.members:
-            _send(self._server, sender, _Frame(frame.target, frame.source, is_closed=True))
+            self._send(sender, _Frame(frame.target, frame.source, is_closed=True))
         else:
-            self.accept(_replace(self._accepted, Tunnel(self._server, sender, frame.source)))
+            self.accept(_replace(self._accepted, Tunnel(self._server, self._send, sender, frame.source)))
 
 
 def _replace(tunnels: dict[str, Tunnel], tunnel: Tunnel) -> Tunnel:

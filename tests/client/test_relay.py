@@ -1,0 +1,223 @@
+"""A typed client that reaches only a standby is answered by the active code."""
+
+import attrs
+import pytest
+
+from tests.support.simulated_deployments import SELL, World, show_code
+from tests.support.tills import capped, extended, first
+from txraft.client import stale
+from txraft.client.driver import news_of, result_of
+from txraft.core.levels import Level
+from txraft.core.messages import Report
+from txraft.errors import NotAllowed, Refusal, Unavailable
+from txraft.node.requests.tunnels import TYPED_FRAME
+from txraft.sessions.passwords import PasswordHash
+from txraft.sessions.users import ChangeKind, UserChange
+from txraft.typed import port, relay
+from txraft.typed.calls.prefixes import UPGRADE
+
+RECEIPTS = first.Till.all_receipts
+
+
+class Site(World):
+    """Three servers. s1 is on standby, and clients reach no other one, also through the balancer."""
+
+    def __init__(self, code=capped, seed=0):
+        super().__init__(seed)
+        self.deploy("s1", code)
+        self.network.unreachable = {"s2", "s3"}
+        connect = self.network.connect
+        self.network.connect = lambda link, host, port: connect(link, host.replace("balancer", "s1"), port)
+
+    @property
+    def leader(self):
+        return self.cluster.elect().raft.server_id
+
+    @property
+    def tunnel(self):
+        return self.node(self.leader).typed_tunnels._accepted["s1"]
+
+    def call(self, method, *args, client=None):
+        outcomes = []
+        (client or self.client(["balancer"], 10)).call(method, args, {}, outcomes.append)
+        self.wait(lambda: outcomes)
+        return result_of(method, outcomes[0])
+
+    def watch(self, client=None):
+        """Return a list that gets each result of a watch, or its error."""
+        values, client = [], client or self.client(["balancer"], 10)
+
+        def answered(outcome):
+            value, seen = (outcome, None) if isinstance(outcome, Exception) else news_of(RECEIPTS, outcome)
+            values.append(value)
+            if seen is not None:
+                client.call(RECEIPTS, (), {}, answered, seen)
+
+        client.call(RECEIPTS, (), {}, answered, b"")
+        self.wait(lambda: values)
+        return values
+
+    def lose_frames(self, name, is_lost):
+        transport = self.node(name)._server.transport
+        send = transport.send
+
+        def lossy(receiver, message):
+            if not (isinstance(message, Report) and message.payload.startswith(TYPED_FRAME) and is_lost()):
+                send(receiver, message)
+
+        transport.send = lossy
+
+    def change_user(self, kind, name, **rights):
+        password = str(PasswordHash.of(b"secret", cost=2)) if kind is ChangeKind.ADD else None
+        change = UserChange(kind, name, password, **rights).encode()
+        self.node(self.leader).propose_session_entries([change], 0, False)
+        self.run(0.3)
+
+    def client_of(self, name, password="secret"):
+        return self.network.client(10, first.Till, (name, password), "balancer:1")
+
+
+@pytest.fixture(autouse=True)
+def _with_code(monkeypatch):
+    show_code(monkeypatch)
+
+
+def test_the_active_code_answers_commands_and_queries():
+    site = Site()
+    assert site.call(SELL, 1, 5000) == 5000
+    assert site.call(RECEIPTS) == site.call(stale(RECEIPTS)) == {1: 5000}
+    assert site.cluster.servers["s1"].machine.machine.receipts == {1: 1000}
+    site.wait(lambda: site.tunnel.is_closed, 12)
+    assert {(each.pending, each.pending_bytes) for each in site.network.factories["s1"].connections} == {(0, 0)}
+
+
+def test_a_method_that_only_the_standby_has_is_refused():
+    site = Site(extended)
+    with pytest.raises(Exception, match="If your class has a later version"):
+        site.call(extended.Till.sum, client=site.network.client(10, extended.Till, servers="balancer:1"))
+
+
+def test_a_client_that_can_reach_the_leader_goes_there():
+    site = Site()
+    site.network.unreachable = set()
+    assert (site.call(SELL, 1, 1), site.node("s1").typed_tunnels._opened) == (1, {})
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_each_command_counts_once_although_the_tunnel_breaks(seed):
+    site = Site(seed=seed)
+    values, clients, tunnels = site.watch(), [site.client(["balancer"]) for _ in range(3)], set()
+    for name in site.ids:
+        site.lose_frames(name, lambda: site.rng.random() < 0.05)
+    for _ in range(10):
+        numbers = {site.begin_sale(client, 1) for client in clients * 3}
+        site.wait(lambda numbers=numbers: numbers <= site.told.keys())
+        tunnels.add(site.tunnel)
+    assert (sorted(site.told.values()), len(tunnels) > 2) == ([*range(1, 91)], True)
+    site.wait(lambda: values[-1] == site.told)
+
+
+def test_a_command_without_a_reply_has_an_unknown_outcome():
+    site = Site()
+    client = site.client(["balancer"], 15)
+    site.call(SELL, 1, 1, client=client)
+    site.lose_frames(site.leader, lambda: True)
+    outcomes = []
+    client.call(SELL, (2, 1), {}, outcomes.append)
+    site.wait(lambda: outcomes)
+    assert type(outcomes[0]).__name__ == "OutcomeUnknown"
+
+
+def test_a_command_that_never_left_the_standby_is_known_to_have_done_nothing():
+    site = Site()
+    client = site.client(["balancer"], 5)
+    site.call(SELL, 1, 1, client=client)
+    site.node(site.leader).typed_tunnels.accept = None
+    site.node("s1").typed_tunnels._opened[site.leader].close()
+    with pytest.raises(Unavailable):
+        site.call(SELL, 2, 1, client=client)
+
+
+def test_calls_and_a_watch_go_on_through_the_switch():
+    site, amounts = Site(), [1]
+    values = site.watch()
+    site.keep_selling(amounts, 0.1)
+    for name in "s2", "s3":
+        site.goes_on()
+        site.deploy(name, capped)
+    site.goes_on()
+    amounts.clear()
+    site.check(capped)
+    site.wait(lambda: values[-1] == site.told)
+    assert sorted(site.told.values()) == [*range(1, len(site.told) + 1)]
+    assert [*map(len, values)] == sorted({*map(len, values)})
+
+
+def test_watches_outlast_the_timeout_and_end_with_their_clients(monkeypatch):
+    monkeypatch.setattr(port, "MAX_WATCHES", 1)
+    site = Site()
+    clients = [site.client(["balancer"], 3) for _ in range(2)]
+    watches = [*map(site.watch, clients)]
+    site.run(4)
+    site.call(SELL, 1, 1)
+    site.wait(lambda: watches == [[{}, {1: 1}]] * 2, 3)
+    at_leader = site.tunnel.on_message.__self__._watches
+    site.wait(lambda: len(at_leader) == 2)
+    site.network.unreachable.add("s1")
+    site.network.reset(lambda wire: True)
+    site.wait(lambda: not at_leader, 1)
+
+
+def test_users_have_their_rights():
+    site = Site()
+    site.change_user(ChangeKind.ADD, "ann")
+    site.change_user(ChangeKind.ADD, "bob", may_write=False)
+    assert site.call(SELL, 1, 1, client=site.client_of("ann")) == 1
+    for client in site.client_of("bob"), site.client_of("ann", "wrong"), site.client_of("", ""):
+        with pytest.raises(NotAllowed):
+            site.call(SELL, 2, 1, client=client)
+    values = site.watch(site.client_of("bob"))
+    site.change_user(ChangeKind.REMOVE, "bob")
+    site.wait(lambda: values[1:])
+    assert (values[0], isinstance(values[1], Refusal), "user" in str(values[1])) == ({1: 1}, True, True)
+
+
+def test_the_leader_refuses_a_user_whose_removal_the_standby_has_yet_to_apply():
+    site = Site()
+    for name in "ann", "bob":
+        site.change_user(ChangeKind.ADD, name)
+    site.node("s1")._apply_slice = lambda raft: None
+    site.change_user(ChangeKind.REMOVE, "bob")
+    with pytest.raises(Refusal, match="this cluster has users"):
+        site.call(RECEIPTS, client=site.client_of("bob"))
+
+
+def test_a_forbidden_command_leaves_the_tunnel_of_the_others_open():
+    site = Site()
+    site.call(SELL, 1, 1)
+    connection = [*site.network.factories["s1"].connections][-1]
+    connection.dataReceived(port.encode(port.Command(99, "7-0000abcd", 1, 1, UPGRADE)))
+    site.run(0.5)
+    assert (connection.is_connected, site.tunnel.is_closed) == (False, False)
+
+
+def test_calls_are_repeated_if_either_end_of_the_tunnel_is_full(monkeypatch):
+    monkeypatch.setattr(relay, "FULL_BYTES", 200)
+    site = Site()
+    factory, client, texts = site.network.factories[site.leader], site.client(["balancer"]), set()
+    factory.limits, take = attrs.evolve(factory.limits, unread_bytes=1), client.protocol._take_refusal
+    client.protocol._take_refusal = lambda call, refused, now: texts.add(refused.text[:16]) or take(call, refused, now)
+    for _ in range(8):
+        site.begin_sale(client, 1)
+    site.wait(lambda: len(site.told) == 8)
+    assert (sorted(site.told.values()), texts) == ([*range(1, 9)], {"too many request", "too many results"})
+
+
+def test_a_leader_of_release_0_5_gets_no_frame():
+    site = Site()
+    transport = site.node("s1")._server.transport
+    old = {name: attrs.evolve(each, level=Level.V0_5) for name, each in transport.identities().items()}
+    transport.identities = lambda: old
+    with pytest.raises(Unavailable):
+        site.call(SELL, 1, 1)
+    assert site.node("s1").typed_tunnels._opened == {}

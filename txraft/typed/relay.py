@@ -1,0 +1,123 @@
+"""
+A standby passes the requests of its typed clients to the leader. So does a quarantined server.
+
+The standby's `Welcome` names the leader, so most clients go there and send nothing here. This is for the others, such
+as those behind a load balancer. To them, the standby looks like any follower, so they may have any release.
+
+One tunnel carries the requests of all clients, under new ids. At the leader, it ends in a `RelayedConnection`, which
+never passes a request on. The standby checks the login, and both servers check the user's rights.
+
+The standby repeats nothing. If the tunnel closes, each client repeats its own requests, in its session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred, succeed
+
+from txraft.errors import Quarantined
+from txraft.frontend import Host
+from txraft.node.requests.tunnels import FULL_BYTES, IDLE_TICKS, Tunnel
+from txraft.typed.calls.wire import (
+    MAX_OVERHEAD_BYTES,
+    MAX_RESULT_BYTES,
+    Command,
+    Forget,
+    Open,
+    Pack,
+    Query,
+    Reader,
+    Reason,
+    Refused,
+    Reply,
+    StaleQuery,
+    Unchanged,
+    Watch,
+)
+
+
+class Relayed(msgspec.Struct, array_like=True):
+    """
+    A message to the leader. Its replies are the frames that a client would get.
+
+    :ivar user: the name of the client's user; empty if the client hasn't logged in.
+    """
+
+    user: str
+    request: Open | Command | Pack | Query | StaleQuery | Watch | Forget
+
+
+class Relay:
+    """Finds the server that answers this server's typed clients."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._routes: dict[str, Route] = {}
+
+    def route(self) -> Route | None:
+        """Return the route for a request that arrives now. None: this server answers or refuses it."""
+        refusal, tunnels = self._host.why_not_serving(), self._host.typed_tunnels
+        if not isinstance(refusal, Quarantined) or refusal.leader_id is None or tunnels.is_too_old(refusal.leader_id):
+            return None
+        route = self._routes.get(refusal.leader_id)
+        if route is None or route.tunnel.is_closed:
+            route = self._routes[refusal.leader_id] = Route(tunnels.open(refusal.leader_id))
+        return route
+
+
+class Route:
+    """The requests that this standby has passed to one server."""
+
+    def __init__(self, tunnel: Tunnel) -> None:
+        self.tunnel = tunnel
+        self._reader: Reader[Any] = Reader(Reply, MAX_RESULT_BYTES + MAX_OVERHEAD_BYTES)
+        self._pending: dict[int, tuple[Deferred[Any], Callable[[], object]]] = {}
+        self._ids, self._idle_ticks = count(), 0
+        tunnel.on_message, tunnel.on_tick, tunnel.on_closed = self._receive, self._tick, self._closed
+
+    def ask(self, user: str, request: Any, on_unchanged: Callable[[], object] = lambda: None) -> Deferred[Any]:
+        """Fire with the reply to a request. The caller must correct its id. Cancel the Deferred to end a watch."""
+        if self.tunnel.outgoing_bytes >= FULL_BYTES:
+            return succeed(
+                Refused(0, Reason.OVERLOADED, f"too many requests are on their way to {self.tunnel.peer_id}")
+            )
+        id_, self._idle_ticks = next(self._ids), 0
+        reply: Deferred[Any] = Deferred(partial(self._forget, id_))
+        self._pending[id_] = reply, on_unchanged
+        self.tunnel.send(msgspec.msgpack.encode(Relayed(user, msgspec.structs.replace(request, id=id_))))
+        return reply
+
+    def _forget(self, id_: int, _: object) -> None:
+        del self._pending[id_]
+        self.tunnel.send(msgspec.msgpack.encode(Relayed("", Forget(id_))))
+
+    def _receive(self, data: bytes) -> None:
+        for reply in self._reader.feed(data):
+            self._deliver(reply)
+
+    def _deliver(self, reply: Any) -> None:
+        if reply.id not in self._pending:
+            return
+        waiter, on_unchanged = self._pending[reply.id]
+        if isinstance(reply, Unchanged):
+            on_unchanged()
+        else:
+            del self._pending[reply.id]
+            waiter.callback(reply)
+
+    def _tick(self) -> None:
+        self._idle_ticks = 0 if self._pending else self._idle_ticks + 1
+        if self._idle_ticks >= IDLE_TICKS:
+            self.tunnel.close()
+
+    def _closed(self) -> None:
+        # A tunnel sends no message before its other end has answered.
+        reason = Reason.OUTCOME_UNKNOWN if self.tunnel.target else Reason.NOT_LEADER
+        why = f"this server passes calls on to {self.tunnel.peer_id}, and has lost its link to it"
+        for id_ in [*self._pending]:
+            self._deliver(Refused(id_, reason, why))
