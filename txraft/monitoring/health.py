@@ -46,6 +46,7 @@ class ServerHealth:
     :ivar why_down: such as "connection refused"; empty unless it is down.
     :ivar lag: how many of the leader's entries it lacks.
     :ivar machine_version: as in `MemberStatus`, like `fingerprint` and `has_active_code`.
+    :ivar distribution: the installed package that has this code, such as "shop 1.4.0"; empty if none is known.
     """
 
     server_id: str
@@ -65,6 +66,7 @@ class ServerHealth:
     machine_version: str = ""
     fingerprint: str = ""
     has_active_code: bool | None = None
+    distribution: str = ""
 
 
 @attrs.frozen
@@ -224,6 +226,7 @@ class Health:
             lags={each.server_id: each.lag for each in status.members if each.lag is not None and each.match_index},
             writes_per_s=self.load[0],
             latency_s=self.load[1],
+            distribution=self.node.migrations.distribution,
         )
 
     def _down(self, status: NodeStatus, now: float) -> dict[str, Absence]:
@@ -314,6 +317,7 @@ class Health:
             machine_version=member.machine_version,
             fingerprint=member.fingerprint,
             has_active_code=member.has_active_code,
+            distribution=report.distribution if report else "",
         )
 
 

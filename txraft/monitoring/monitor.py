@@ -55,7 +55,7 @@ class Event:
     Something that this server has noticed.
 
     :ivar time_s: seconds since 1970.
-    :ivar kind: "election", "members", "snapshot", "start", or the state of a new verdict.
+    :ivar kind: "election", "members", "code", "snapshot", "start", or the state of a new verdict.
     """
 
     time_s: float
@@ -91,6 +91,8 @@ class Monitor(Periodic):
         self._wall_s = wall_s
         self._last: ClusterHealth | None = None
         self._announced_term = 0
+        self._announced_code = "", False
+        """The active fingerprint at the last look, and whether this server had other code."""
         self._logged: object = None
         self._outdated_since: float | None = None
         self._has_failed = False
@@ -183,6 +185,7 @@ class Monitor(Periodic):
         if own.leader_id is not None and own.term > self._announced_term:
             self._announced_term = own.term
             yield "election", f"{own.leader_id} is the leader of term {own.term}."
+        yield from self._switch(health)
         if self._last is None or not self._last.servers:
             return
         before = {server.server_id: server for server in self._last.servers}
@@ -196,6 +199,19 @@ class Monitor(Periodic):
                 yield "snapshot", f"{server.server_id} has a new snapshot, up to entry {server.snapshot_index:,}."
         for server_id in before:
             yield "members", f"{server_id} was removed."
+
+    def _switch(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
+        """Yield an event if other code has become active. The switches in a replayed log are no news."""
+        active, (before, had_other) = health.machine.fingerprint, self._announced_code
+        if not active or self._health.node.inspector.server.is_replaying:
+            return
+        has_other = any(each.server_id == health.server_id and each.has_active_code is False for each in health.servers)
+        self._announced_code = active, has_other
+        # The fingerprint stays if only a library or a file of data has changed.
+        if active != before or (had_other and not has_other):
+            names = ", ".join(sorted({each.distribution for each in health.servers if each.has_active_code} - {""}))
+            code = f"{active} ({names})" if names else active
+            yield "code", f"The cluster has switched to code {code}." if before else f"The active code is {code}."
 
     def _log_verdict(self, health: ClusterHealth, now: float) -> None:
         verdict = health.verdict

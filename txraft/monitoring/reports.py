@@ -66,6 +66,7 @@ class ServerReport:
     :ivar failure: why the server stops by itself. Only its last report has that, and nothing else.
     :ivar is_failure_public: whether `failure` is known to contain no users' data.
     :ivar is_stopping: the server was told to stop, so its absence will be no surprise.
+    :ivar distribution: see `ServerHealth`.
     """
 
     term: int = 0
@@ -82,6 +83,7 @@ class ServerReport:
     failure: str = attrs.field(default="", converter=_sendable)
     is_failure_public: bool = False
     is_stopping: bool = False
+    distribution: str = attrs.field(default="", converter=_sendable)
 
 
 class _Marks(msgspec.Struct):

@@ -286,6 +286,12 @@ class Migrations:
 
     # -- operators
 
+    @property
+    def distribution(self) -> str:
+        """`Code.release` of the running class. Empty for an old class, whose copy lies in the new class's package."""
+        code, switching = self._state.code, self._switching
+        return "" if code is None or (switching is not None and switching.is_old) else code.release
+
     def retry(self) -> str:
         """
         Let an abandoned migration be tried again with the same code. Return what it is called.

@@ -20,7 +20,7 @@ function showHealth() {
   showState(verdict.state, capital(verdict.state), verdict.outlook || noOutlook(verdict));
   write(byId("seen-from"), `seen from ${server_id}`);
   write(byId("term"), servers.length ? `term ${number(health.term)} · ${REPLICAS[health.replicas]}` : "none yet");
-  write(byId("machine"), servers.length ? activeOf(health.machine) : "");
+  write(byId("machine"), servers.length ? activeOf(health.machine, servers) : "");
   showList(byId("problems"), verdict.problems, "problem", (_, at) => `${at}`, (item, problem) => {
     write(item.querySelector(".sentence"), problem.sentence);
     write(item.querySelector(".advice"), problem.advice);
@@ -30,9 +30,16 @@ function showHealth() {
   byId("add").hidden = verdict.failures_survived === null || !health.leader_id;
 }
 
-function activeOf({ name, version, fingerprint }) {
+function activeOf({ name, version, fingerprint }, servers) {
   if (!version && !fingerprint) return name && `State machine: ${name}`;
-  return `Active: ${name} ${versionsOf(version)}`.trim() + (fingerprint && ` · code ${fingerprint}`);
+  // Two versions of a package may have the same code.
+  const packages = new Set(servers.filter((each) => each.has_active_code).map((each) => each.distribution));
+  const code = withPackage(`code ${fingerprint}`, [...packages].filter(Boolean).sort().join(", "));
+  return `Active: ${name} ${versionsOf(version)}`.trim() + (fingerprint && ` · ${code}`);
+}
+
+function withPackage(code, distribution) {
+  return distribution ? `${code} (${distribution})` : code;
 }
 
 /** Return "v2 (mails v1)" for "2,mails=1". Parts that have their active version are left out. */
@@ -42,10 +49,10 @@ function versionsOf(own, active = "") {
   return others.length ? `v${version} (${others.join(", ")})` : version && `v${version}`;
 }
 
-function machineOf({ machine_version, fingerprint, has_active_code }) {
+function machineOf({ machine_version, fingerprint, has_active_code, distribution }) {
   const version = machine_version && `${health.machine.name} ${versionsOf(machine_version, health.machine.version)}`;
   const code = has_active_code ? "active code" : `${has_active_code === false ? "changed code" : "code"} ${fingerprint}`;
-  return [version, fingerprint && code].filter(Boolean).join(" · ");
+  return [version, fingerprint && withPackage(code, distribution)].filter(Boolean).join(" · ");
 }
 
 const noOutlook = (verdict) =>
