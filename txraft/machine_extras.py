@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from collections.abc import Callable, Iterator, Mapping
+from typing import Protocol
 
 from txraft.core.levels import Level
 from txraft.user_code.fingerprint import Code
@@ -16,19 +16,19 @@ class MachineExtras:
     :ivar code: the user's code that applies the next entry, if a migration can change that; else None.
     :ivar running_class: the user's class that applies the next entry; None if there is none.
     :ivar class_versions: the versions of that class and of its parts, by path. They become active with its code.
-    :ivar switching: see `txraft.node.deployments.migrations.Switching`; None if there can be no migrations.
+    :ivar switching: None if there can be no migrations.
     :ivar newest_level: the highest level that changes what the machine does.
-    :ivar txraft_additions: see `txraft.typed.versions.additions`.
-    :ivar txraft_files: see `txraft.typed.model.stores.Files`; None if the whole state is in memory.
+    :ivar txraft_additions: None if the machine has no versions with attributes.
+    :ivar txraft_files: None if the whole state is in memory.
     """
 
     code: Code | None = None
-    running_class: Any = None
+    running_class: type | None = None
     class_versions: Mapping[str, int] = {}
-    switching: Any = None
+    switching: Switching | None = None
     newest_level: int = Level.V0_3
-    txraft_additions: Any = None
-    txraft_files: Any = None
+    txraft_additions: NewAttributes | None = None
+    txraft_files: StateFiles | None = None
 
     @property
     def txraft_extras(self) -> MachineExtras:
@@ -90,6 +90,91 @@ _OF_PLUGIN = MachineExtras()
 def extras_of(machine: object) -> MachineExtras:
     """Return the extras of any state machine."""
     return getattr(machine, "txraft_extras", _OF_PLUGIN)
+
+
+# -- what only a typed machine has
+
+
+class NewAttributes(Protocol):
+    """What a node needs of `txraft.typed.versions.additions.Additions`, which explains these members."""
+
+    fills_fields: bool
+    lacked_fields: bool
+    is_protected: bool
+    early_write: str
+
+    def protect(self, is_protected: bool) -> None: ...
+
+
+class StateFiles(Protocol):
+    """What a node needs of `txraft.typed.model.stores.Files`."""
+
+    def note_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None: ...
+
+
+class Attempt(Protocol):
+    """
+    One server's run of a pending migration.
+
+    :ivar digest: of the new state, once that is loaded; else empty.
+    :ivar problem: why there is no new state; else empty.
+    """
+
+    digest: str
+    problem: str
+
+    def compute(self, alive: Callable[[], None]) -> bytes:
+        """Migrate a copy of the state, and return the result for `load`. This is a job for a child."""
+
+    def load(self, result: bytes) -> Iterator[None]:
+        """Prepare the switch, in short steps."""
+
+    def release(self) -> Iterator[None]:
+        """After the migration's end, free the state that is no longer used, in short steps."""
+
+
+class Switching(Protocol):
+    """What a machine with migrations has as its attribute `switching`."""
+
+    old_files: str
+    """The modules with the old classes that this server has; empty if it has none."""
+
+    @property
+    def offer(self) -> str:
+        """Names the code of the migration that this server can run now. Empty: there is none."""
+
+    @property
+    def title(self) -> str:
+        """What messages call the migration that is pending or offered."""
+
+    @property
+    def is_old(self) -> bool:
+        """Whether an old class runs the entries, or may yet: the log has still to say which version is active."""
+
+    @property
+    def may_begin(self) -> bool:
+        """Whether the machine's formats allow a migration."""
+
+    @property
+    def pending_index(self) -> int:
+        """The entry that has begun a migration which hasn't ended; else 0."""
+
+    @property
+    def switched_index(self) -> int:
+        """The last entry that has switched the class; 0 if there is none."""
+
+    @property
+    def problem(self) -> str:
+        """Why the offered migration was abandoned; empty if it may be tried."""
+
+    def begin(self) -> bytes:
+        """Return the command that begins the offered migration."""
+
+    def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
+        """Return the command that ends a migration: with a switch, a problem or neither. Index 0 clears the problem."""
+
+    def attempt(self) -> Attempt | None:
+        """Return a new attempt at the pending migration; None if this server doesn't offer that one."""
 
 
 # -- a query that takes too long for the server's only thread

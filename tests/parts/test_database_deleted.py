@@ -63,11 +63,15 @@ class Replica:
         return b"".join(map(pages.read, range(len(pages))))
 
     def snapshot(self, is_sparse):
-        return [next(self.machine.chunks()), *self.store.freeze().chunks(is_sparse), *self.machine._image.write({})]
+        return [
+            next(self.machine.chunks()),
+            *self.store.freeze().chunks(is_sparse),
+            *self.machine._version.running.image.write({}),
+        ]
 
     def snapshot_of_0_4(self):
         head, count, *_ = self.snapshot(is_sparse=False)
-        return [head, count, self.working_copy(), *self.machine._image.write({})]
+        return [head, count, self.working_copy(), *self.machine._version.running.image.write({})]
 
 
 def statement(rng, number):

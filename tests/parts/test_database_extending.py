@@ -8,7 +8,8 @@ from txraft import Machine, command, migration, query
 from txraft.errors import WrongVersion
 from txraft.parts import Database, DatabaseError
 from txraft.testing import InMemory
-from txraft.typed.state_machine import TypedStateMachine, require_fit
+from txraft.typed.replica.offline_checks import require_fit
+from txraft.typed.state_machine import TypedStateMachine
 
 OLD = """
     CREATE TABLE plain (id INTEGER PRIMARY KEY, name TEXT, size AS (length(name)) /*PLAIN*/);

@@ -7,7 +7,8 @@ from txraft import Machine, command, migration, query
 from txraft.errors import WrongVersion
 from txraft.parts import Database, DatabaseError, InvalidStatement
 from txraft.parts.database import operators, pages
-from txraft.typed.state_machine import TypedStateMachine, require_fit
+from txraft.typed.replica.offline_checks import require_fit
+from txraft.typed.state_machine import TypedStateMachine
 
 SCHEMA = """
     CREATE TABLE guests (id INTEGER PRIMARY KEY, name TEXT, UNIQUE (name));

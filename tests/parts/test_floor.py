@@ -17,7 +17,8 @@ from txraft.storage.writer import InlineWriter
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine, require_fit
+from txraft.typed.replica.offline_checks import require_fit
+from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.token_floor import MAX_FLOOR
 
 HOUR = timedelta(hours=1)

@@ -494,7 +494,7 @@ def test_a_later_class_is_not_checked_if_the_active_version_does_not_describe_a_
     old, new = ordered(shops)
     before = digests(old)
     for replica in (old, new):
-        replica._schemas[""].constants.clear()
+        replica._version.schemas[""].constants.clear()
     assert digests(old) == before
     with pytest.raises(TypeError, match="the active version doesn't say which fields a Gift has"):
         digests(new)

@@ -16,7 +16,8 @@ from txraft import Machine, command, migration, query
 from txraft.errors import UpgradePending, WrongVersion
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine, require_fit
+from txraft.typed.replica.offline_checks import require_fit
+from txraft.typed.state_machine import TypedStateMachine
 
 
 def restored(machine, replica):

@@ -510,7 +510,7 @@ def test_a_part_changes_at_one_entry_without_a_new_version_of_its_owner() -> Non
 
 def test_a_late_entry_does_not_bring_back_an_earlier_version_of_a_part() -> None:
     new = TypedStateMachine(owner(locks=Leases2))
-    late = started(owner(locks=Leases), new)._make_upgrade(Level.V0_3, False)
+    late = started(owner(locks=Leases), new)._version.upgrade_to(Level.V0_3, False)
     upgrade(new)
     new.apply(6, [late], 0)
     assert new.parts_in_force == {"locks": 2}

@@ -101,7 +101,7 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
 
 def is_typed_state(first_chunk: bytes) -> bool:
     """Return whether a snapshot is that of a typed machine, which a program may name in its code."""
-    from txraft.typed.state_machine import is_typed_snapshot
+    from txraft.typed.replica.chunks import is_typed_snapshot
 
     return is_typed_snapshot(first_chunk)
 

@@ -28,7 +28,7 @@ class Upgrades:
 
     :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
         doesn't hold while a new voter catches up.
-    :ivar switching: the machine's `txraft.node.deployments.migrations.Switching`; None if it has none.
+    :ivar switching: see `MachineExtras`.
     """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
@@ -39,7 +39,7 @@ class Upgrades:
         # The machine names the newest level that matters to it. Otherwise, a typed machine would append an upgrade for
         # each new level.
         self._machine_levels = Level(self._extras.newest_level), Level.V0_3
-        self.switching: Any = self._extras.switching
+        self.switching = self._extras.switching
         self._migrating: tuple[Leader | None, int] = None, 0
         """The leadership that has last appended an entry of a migration, and the index of that entry."""
         self._transport = server.transport

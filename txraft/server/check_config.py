@@ -16,7 +16,7 @@ from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import active_version, require_fit
+from txraft.typed.replica.offline_checks import active_version, require_fit
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.user_code.fingerprint import Code, code_of
 

@@ -6,7 +6,7 @@ import math
 import os
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from twisted.application.service import MultiService
@@ -39,8 +39,7 @@ INLINE_S = 0.05
 
 def files_of(machine: object) -> Files | None:
     """Return the files of a state machine; None if it has none."""
-    files: Files | None = extras_of(machine).txraft_files
-    return files
+    return cast("Files | None", extras_of(machine).txraft_files)
 
 
 class MachineFiles(MultiService):

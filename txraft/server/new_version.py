@@ -17,7 +17,7 @@ from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.lint.new_fields import require_equal_defaults
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import active_schemas
+from txraft.typed.replica.offline_checks import active_schemas
 from txraft.typed.versions.migration import lineage_of, skipped_migrations
 from txraft.typed.versions.schemas import Schema
 

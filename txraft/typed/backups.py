@@ -11,7 +11,8 @@ from txraft.errors import WrongVersion
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.typed.model.machine import Machine, is_machine
-from txraft.typed.state_machine import TypedStateMachine, is_typed_snapshot
+from txraft.typed.replica.chunks import is_typed_snapshot
+from txraft.typed.state_machine import TypedStateMachine
 
 M = TypeVar("M", bound=Machine)
 

@@ -31,10 +31,14 @@ NO_RESULT = object()
 
 @attrs.define
 class _Fault:
-    """:ivar elapsed_ms: when the method last failed."""
+    """
+    :ivar elapsed_ms: when the method last failed.
+    :ivar kind: the class of its exception.
+    """
 
     what: str
     elapsed_ms: int
+    kind: type[BaseException]
 
 
 class TimerFaults:
@@ -65,7 +69,7 @@ class TimerFaults:
         else:
             code, line = users_line(error)
             what = f"raised {type(error).__name__} at {os.path.basename(code.co_filename)}:{line}"
-        self.faults[method] = _Fault(what, elapsed_ms)
+        self.faults[method] = _Fault(what, elapsed_ms, type(error))
 
     def note_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
         """

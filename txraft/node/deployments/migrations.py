@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -28,6 +28,7 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, ChangeUnderWay
+from txraft.machine_extras import Attempt, Switching
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
@@ -50,71 +51,6 @@ MAX_LAG = 1000
 MAX_FORKS = 3
 REFORK_S = 5.0
 """If a child dies within this time after the attempt began, the server forks again, up to `MAX_FORKS` in all."""
-
-
-class Attempt(Protocol):
-    """
-    One server's run of a pending migration.
-
-    :ivar digest: of the new state, once that is loaded; else empty.
-    :ivar problem: why there is no new state; else empty.
-    """
-
-    digest: str
-    problem: str
-
-    def compute(self, alive: Callable[[], None]) -> bytes:
-        """Migrate a copy of the state, and return the result for `load`. This is a job for a child."""
-
-    def load(self, result: bytes) -> Iterator[None]:
-        """Prepare the switch, in short steps."""
-
-    def release(self) -> Iterator[None]:
-        """After the migration's end, free the state that is no longer used, in short steps."""
-
-
-class Switching(Protocol):
-    """What a machine with migrations has as its attribute `switching`."""
-
-    old_files: str
-    """The modules with the old classes that this server has; empty if it has none."""
-
-    @property
-    def offer(self) -> str:
-        """Names the code of the migration that this server can run now. Empty: there is none."""
-
-    @property
-    def title(self) -> str:
-        """What messages call the migration that is pending or offered."""
-
-    @property
-    def is_old(self) -> bool:
-        """Whether an old class runs the entries, or may yet: the log has still to say which version is active."""
-
-    @property
-    def may_begin(self) -> bool:
-        """Whether the machine's formats allow a migration."""
-
-    @property
-    def pending_index(self) -> int:
-        """The entry that has begun a migration which hasn't ended; else 0."""
-
-    @property
-    def switched_index(self) -> int:
-        """The last entry that has switched the class; 0 if there is none."""
-
-    @property
-    def problem(self) -> str:
-        """Why the offered migration was abandoned; empty if it may be tried."""
-
-    def begin(self) -> bytes:
-        """Return the command that begins the offered migration."""
-
-    def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
-        """Return the command that ends a migration: with a switch, a problem or neither. Index 0 clears the problem."""
-
-    def attempt(self) -> Attempt | None:
-        """Return a new attempt at the pending migration; None if this server doesn't offer that one."""
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -10,7 +10,7 @@ from txraft.errors import WrongVersion
 from txraft.parts.database.pages import Pages, Receiver
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.typed.state_machine import has_database
+from txraft.typed.replica.chunks import has_database
 
 _FREE_PAGES = slice(36, 40)
 """Where the file's header has the number of free pages."""

@@ -16,7 +16,8 @@ from txraft.node.settings import NodeSettings
 from txraft.sessions.results import NotKeepable, encode_answer
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
-from txraft.typed.state_machine import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS, TypedStateMachine
+from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
+from txraft.typed.state_machine import TypedStateMachine
 
 MAX_ROUNDS = 10_000
 """So often may a machine wake, or get a command of the leader, at one moment."""

@@ -68,12 +68,12 @@ class OutcomeSums:
             sums = crc32(each[::4] + each[1::4], adler32(joined.translate(_SHUFFLE)) & 0xFFFF)
             self.results += _LARGE % ((index + 1) << 32 | sums)
 
-    def add_wake(self, index: int, path: str, error: BaseException | None) -> None:
+    def add_wake(self, index: int, path: str, raised: type[BaseException] | None) -> None:
         """Add a call of `wake`, of the part at this path."""
-        if error is None:
+        if raised is None:
             self.results += _hash(f"{index} wake {path}")
         else:
-            self._add_class(index, f"wake {path}", f"{type(error).__module__}.{type(error).__qualname__}")
+            self._add_class(index, f"wake {path}", f"{raised.__module__}.{raised.__qualname__}")
 
     def _add_error(self, index: int, place: int | str, outcome: bytes) -> None:
         self._add_class(index, place, "?" if outcome[:1] == b"?" else error_name(outcome))

@@ -107,7 +107,7 @@ _results = Codec(tuple[str, str, bytes])
 
 class Switching:
     """
-    The migrations of one replica. See `txraft.node.deployments.migrations.Switching` for what the node uses.
+    The migrations of one replica. See `txraft.machine_extras.Switching` for what the node uses.
 
     :param incomplete: returns `Begin.incomplete` for a migration.
     :ivar state: what all servers know about migrations. It is in snapshots.
@@ -260,7 +260,7 @@ class Switching:
 
 class Attempt:
     """
-    One server's run of a migration. See `txraft.node.deployments.migrations.Attempt`.
+    One server's run of a migration. See `txraft.machine_extras.Attempt`.
 
     :ivar successor: a replica of the new class. It has the new state when `is_loaded` is true.
     """
@@ -498,7 +498,7 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
 def require_log_fit(
     lineage: Lineage, active: ActiveVersion | None, switches: Switches, log: Iterable[tuple[int, bytes]]
 ) -> dict[str, Schema]:
-    """Return the schemas that are active after the log, by path. See `txraft.typed.state_machine.require_fit`."""
+    """Return the schemas that are active after the log, by path. See `txraft.typed.replica.offline_checks`."""
     schemas = active.schemas if active else {}
     running = lineage.running(schemas) if schemas else lineage.newest
     for after, begin in changes_of_version(schemas, switches, log):

@@ -1,0 +1,178 @@
+"""A replica's snapshot: a head with the active versions, the pages of a `Database`, and then the attributes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import astuple
+from zope.interface import implementer
+
+from txraft.core.levels import Level
+from txraft.interfaces import (
+    IRestoring,
+)
+from txraft.typed.model.machine import Machine, make
+from txraft.typed.model.parts import layout_of, state_of
+from txraft.typed.model.stores import (
+    SQL,
+    Files,
+    Receiver,
+    new_store,
+)
+from txraft.typed.replica.running import RunningClass, RunningVersion, struct_of
+from txraft.typed.snapshots.image import CHUNK_BYTES, Reader, image_of, shown
+from txraft.typed.values.encoding import Codec, StateCodec, change_in
+from txraft.typed.versions.migration import Lineage
+from txraft.typed.versions.migration_entries import Switches
+from txraft.typed.versions.schemas import ActiveVersion
+from txraft.typed.versions.token_floor import Floor
+
+
+class Head(msgspec.Struct, frozen=True, array_like=True):
+    """
+    The first chunk of a snapshot.
+
+    Release 0.3 refuses `switches` and `floor`, so they are left out while they have their defaults.
+    """
+
+    index: int
+    time_ms: int
+    elapsed_ms: int
+    in_force: ActiveVersion | None
+    switches: Switches = Switches()
+    floor: Floor = Floor()
+
+
+heads = Codec(Head)
+
+
+def is_typed_snapshot(first_chunk: bytes) -> bool:
+    """Return whether a snapshot is that of a typed machine."""
+    try:
+        return heads.decode(first_chunk).in_force is not None
+    except ValueError:
+        return False
+
+
+def has_database(first_chunk: bytes) -> bool:
+    """Return whether the chunks of a `Database` follow the first chunk of a snapshot."""
+    return is_typed_snapshot(first_chunk) and _has_database(heads.decode(first_chunk).in_force)
+
+
+def _has_database(active: ActiveVersion) -> bool:
+    return any(SQL in schema.constants for schema in active.parts.values())
+
+
+# -- writing
+
+
+def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iterator[bytes]:
+    """See `TypedStateMachine.chunks`."""
+    running = version.running
+    state = running.state(version.schemas or running.schemas)
+    later = [switches, floor]
+    while later and later[-1] in (Switches(), Floor()):
+        later.pop()
+    head = heads.encode((*running.machine._position, version.active, *later))
+    rows = version.transactions.store.chunks() if version.transactions is not None else ()
+    return chain([head], rows, running.image.write(state) if version.is_current else _chunks_of_0_2(running, state))
+
+
+def _chunks_of_0_2(running: RunningClass, state: dict[str, object]) -> Iterator[bytes]:
+    """Yield a state as release 0.2 reads it: one value, which must be as its annotations say."""
+    try:
+        data = _checked(running, state)
+    except ValueError:
+        # Find the attribute.
+        for name, value in state.items():
+            try:
+                _checked(running, {name: value})
+            except ValueError as error:
+                advice = "Or upgrade txraft on all servers"
+                raise ValueError(f"{running.name}.{name} has {error}. {advice}") from None
+        raise
+    yield from (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
+
+
+def _checked(running: RunningClass, state: dict[str, object]) -> bytes:
+    codec = StateCodec(struct_of(running.layout.parts[""], [*state]))
+    try:
+        data = codec.encode(state)
+        change = change_in([*state.values()], [*astuple(codec.decode(data))])
+    except (TypeError, ValueError, RecursionError) as error:
+        change = f"{', '.join(map(shown, state.values()))}: {error}"
+    if change:
+        raise ValueError(change)
+    return data
+
+
+# -- reading
+
+
+class Restored(NamedTuple):
+    """
+    The content of a snapshot.
+
+    :ivar kind: the class in the lineage that runs its versions.
+    :ivar rows: for `Store.install`; None if there is no `Database`.
+    :ivar has_added_fields: see `Reader`.
+    """
+
+    head: Head
+    kind: type[Machine]
+    state: dict[str, Any]
+    rows: object
+    has_added_fields: bool
+
+
+@implementer(IRestoring)
+class Restoring:
+    """Builds a replica's state from the chunks of a snapshot. `finish` then passes it to `install`."""
+
+    def __init__(self, lineage: Lineage, files: Files | None, install: Callable[[Restored], None]) -> None:
+        self._lineage, self._files, self._install = lineage, files, install
+        self._head: Head | None = None
+        self._kind = lineage.newest
+        self._reader: Reader | None = None
+        self._rows: Receiver | None = None
+        self._chunks_of_0_2: list[bytes] = []
+
+    def add(self, chunk: bytes) -> None:
+        if self._head is None:
+            self._begin(heads.decode(chunk))
+        elif self._rows is not None and not self._rows.is_done:
+            self._rows.add(chunk)
+        elif self._reader is not None:
+            self._reader.add(chunk)
+        else:
+            self._chunks_of_0_2.append(chunk)
+
+    def _begin(self, head: Head) -> None:
+        lineage, active = self._lineage, head.in_force
+        if active is not None:
+            self._kind = lineage.running(active.schemas)
+            if active.level >= Level.V0_3:
+                own = lineage.schemas(self._kind)
+                is_upgrade = any(own[path].is_ahead_of(each) for path, each in active.schemas.items())
+                self._reader = Reader(image_of(self._kind), is_upgrade)
+            if self._files is not None and _has_database(active):
+                self._rows = new_store(self._kind).receiver(self._files.directory)
+        self._head = head
+
+    def finish(self) -> None:
+        if self._head is None:
+            raise ValueError("the snapshot is empty")
+        head, kind = self._head, self._kind
+        if self._reader is not None:
+            state = self._reader.finish()
+        elif head.in_force is not None:
+            codec = StateCodec(struct_of(layout_of(kind).parts[""], [*head.in_force.schema.attributes]))
+            state = msgspec.structs.asdict(codec.decode(b"".join(self._chunks_of_0_2)))
+        else:
+            # No version was active yet, so the state was the initial one.
+            state = state_of(make(kind), kind)
+        rows = None if self._rows is None else self._rows.finish()
+        self._install(Restored(head, kind, state, rows, self._reader is not None and self._reader.has_added_fields))

@@ -1,0 +1,302 @@
+"""
+The class and the version that apply a replica's next entry.
+
+The two differ during a deployment: the class may be of version 3 while the cluster still uses version 2. A replica
+never changes these objects. An upgrade, a migration or a snapshot replaces them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Union, cast
+
+import msgspec
+
+from txraft.core.levels import Level
+from txraft.typed.calls.methods import (
+    Signature,
+    call_type,
+    signature_of,
+)
+from txraft.typed.calls.narrowing import METHODS
+from txraft.typed.calls.prefixes import UPGRADE
+from txraft.typed.counts import Count
+from txraft.typed.model.machine import OF_ENTRY, Machine, lost_timers, make
+from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in
+from txraft.typed.model.revisions import among_parts
+from txraft.typed.model.stores import (
+    MAX_BYTES,
+    SQL,
+    Files,
+    Transactions,
+    fingerprinted,
+    store_in,
+    transactions_of,
+)
+from txraft.typed.model.timers import waking_order
+from txraft.typed.snapshots.image import image_of
+from txraft.typed.values.encoding import Codec, exact
+from txraft.typed.versions.additions import Added
+from txraft.typed.versions.migration import Lineage
+from txraft.typed.versions.run_migration import copy_as
+from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
+
+
+class RunningClass:
+    """
+    One class of a lineage, and its object with the state.
+
+    :ivar name: that of the newest class, for messages.
+    :ivar modules: see `encode_error`.
+    :ivar schemas: those of this class and its parts, by path, like `versions` and `objects`. Some may not be active.
+    """
+
+    def __init__(self, name: str, lineage: Lineage, kind: Any, machine: Machine, files: Files | None) -> None:
+        """This closes the database of the class that has run before."""
+        self.name, self.kind, self.machine, self.code = name, kind, machine, fingerprinted(kind)
+        if (transactions := transactions_of(machine)) is not None:
+            transactions.serve()
+        if files is not None:
+            files.use(store_in(machine))
+        self.modules, self.layout = lineage.modules_of(kind), layout_of(kind)
+        self.schemas = lineage.schemas(kind)
+        self.versions = {path: schema.version for path, schema in self.schemas.items()}
+        self.objects, self.image = parts_in(machine), image_of(kind)
+
+    def state(self, schemas: Mapping[str, Schema]) -> dict[str, object]:
+        """Return the attributes that these schemas have, by their names with the path."""
+        return {
+            full_name(path, name): getattr(self.objects[path], name)
+            for path, schema in schemas.items()
+            for name, kind in schema.attributes.items()
+            if kind != PART
+        }
+
+    def initial_values(self, path: str, entry: Upgrade, before: Mapping[str, Schema]) -> dict[str, Any]:
+        """Return the attributes that an entry adds to a part. `before` has the schemas that the entry replaces."""
+        codec = _attributes_codec(self.kind, path, *_added(entry.schema, before.get(path)))
+        return msgspec.structs.asdict(codec.decode_exactly(entry.state))
+
+
+class RunningVersion:
+    """
+    The calls, timers and tables of the active version, bound to a running class.
+
+    :ivar active: None: no version is active yet, so queries use the class.
+    :ivar schemas: those of the active versions, by path, like `numbers`. Empty if there are none.
+    :ivar is_current: False: outcomes and snapshots must be those of release 0.2.
+    :ivar waking: the parts with a timer, by path, in the order in which they wake.
+    :ivar calls: the codec of the clients' calls, which have these `tags`. `leader_calls` is that of the leader's.
+    :ivar methods: what executes and counts a decoded call, by the call's type.
+    :ivar proposers: each `on_leader` method and its command, by name.
+
+    `TypedStateMachine` explains `parts`, `counts`, `transactions` and `upgrade`.
+    """
+
+    def __init__(self, running: RunningClass, active: ActiveVersion | None, counts: Mapping[str, Count]) -> None:
+        """Tell the parts and the database their versions. The `counts` of the previous version go on."""
+        self.running, self.active, own = running, active, running.schemas
+        self.schemas = active.schemas if active else {}
+        self.numbers = {path: schema.version for path, schema in self.schemas.items()}
+        now = active or follow(None, own[""], parts={path: each for path, each in own.items() if path})
+        self.is_current = now.level >= Level.V0_3 or (active is None and running.layout.is_new)
+        self.parts = {path: running.objects[path] for path in now.schemas}
+        for path, schema in now.schemas.items():
+            self.parts[path].version = schema.version
+            if own[path].revision > 1:
+                self.parts[path]._txraft_revision = schema.revision
+        self.waking = {path: self.parts[path] for path in waking_order(self.schemas) if self.schemas[path].wakes}
+        self._bind_calls(now, counts)
+        self.transactions = self._bind_store()
+        self._upgrades: dict[tuple[int, bool], bytes] = {}
+        is_own = self.numbers == running.versions and not any(own[path].is_ahead_of(self.schemas[path]) for path in own)
+        self.upgrade = None if is_own else self.make_upgrade(Level.V0_3, True)
+
+    def part_versions(self) -> dict[str, int]:
+        """See `IMachineWithParts.parts_in_force`."""
+        versions = {path: schema.version for path, schema in self.schemas.items() if path}
+        return versions | among_parts(schema.revision for schema in self.schemas.values())
+
+    # -- calls
+
+    def _bind_calls(self, now: ActiveVersion, earlier: Mapping[str, Count]) -> None:
+        self.tags = frozenset(tag for tag in now.calls if LEADER not in tag)
+        self.methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
+        self.counts: dict[str, Count] = {}
+        kinds, self.calls, self.leader_calls = _call_codecs(self.running.kind, *now.calls)
+        for tag, kind in kinds.items():
+            path, _, name = tag.partition("/")[0].rpartition(".")
+            method = self.running.layout.parts[path].methods[name]
+            about = signature_of(method)
+            count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
+            if count.name in earlier and earlier[count.name].kind == count.kind:
+                count = earlier[count.name]
+            self.methods[kind] = original(method), self.parts[path], about, self.counts.setdefault(count.name, count)
+        self.proposers = {
+            part.full(name): (getattr(self.parts[path], name), part.methods[target])
+            for path, part in self.running.layout.parts.items()
+            for name, target in part.proposers.items()
+            if path in self.schemas and target in self.schemas[path].methods
+        }
+
+    def described_methods(self) -> bytes:
+        """Return the methods, for `txraft.typed.calls.narrowing`."""
+        schemas = self.schemas.items()
+        return METHODS.encode(
+            {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
+        )
+
+    def refusal(self, tag: str) -> bytes:
+        """Return the outcome of a call that this version doesn't have."""
+        machine, method = self.running.name, tag.partition("/")[0]
+        path = method.rpartition(".")[0]
+        if path not in self.parts:
+            path = ""
+        name, version = full_name(machine, path).rstrip("."), self.parts[path].version
+        return f"?the cluster uses version {version} of {name}, which doesn't have this {machine}.{method}".encode()
+
+    # -- the database
+
+    def _bind_store(self) -> Transactions | None:
+        """Use transactions only if the active version has a `Database`. So all servers begin at the same entry."""
+        if (own := transactions_of(self.running.machine)) is None:
+            return None
+        own.store.is_active = own.path in self.schemas
+        if not own.store.is_active:
+            return None
+        own.store.limit(self._constant(own, MAX_BYTES))
+        return own
+
+    def _constant(self, transactions: Transactions, key: str) -> Any:
+        return msgspec.msgpack.decode(self.schemas[transactions.path].constants[key])
+
+    def make_tables(self, before: RunningVersion) -> None:
+        """Create or extend the tables, as this version declares them. This server's class may declare later ones."""
+        if self.transactions is None:
+            return
+        store, sql = self.transactions.store, self._constant(self.transactions, SQL)
+        if before.transactions is None:
+            store.create(sql)
+        else:
+            store.extend(before._constant(before.transactions, SQL), sql)
+
+    # -- the next version
+
+    def move_to(self, kind: type[Machine]) -> Machine:
+        """Return a machine of another class in the lineage, with this state. It takes the database with it."""
+        running = self.running
+        machine: Machine = copy_as(kind, running.kind, running.state(self.schemas)) if self.active else make(kind)
+        machine._position = running.machine._position
+        if self.transactions is not None and (store := store_in(machine)) is not None:
+            store.install(self.transactions.store.detach())
+        return machine
+
+    def upgrade_to(self, level: int, with_version: bool) -> bytes:
+        """Return the entry that activates this level, and perhaps the class's versions. It is the same each time."""
+        if (level, with_version) not in self._upgrades:
+            self._upgrades[level, with_version] = self.make_upgrade(level, with_version)
+        return self._upgrades[level, with_version]
+
+    def make_upgrade(self, level: int, with_version: bool, with_revision: bool = True) -> bytes:
+        """Like `upgrade_to`, but with new initial values. See `MachineExtras.versions_entry` for `with_revision`."""
+        schemas = self.running.schemas if with_version or self.active is None else self.schemas
+        if self.running.layout.is_new and schemas is self.running.schemas:
+            # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
+            level = max(level, Level.V0_3)
+        if not with_revision:
+            schemas = without_new_revision(schemas, self.schemas)
+        new, before, entries = parts_in(make(self.running.kind)), self.numbers, {}
+        for path, schema in schemas.items():
+            added = _added(schema, self.schemas.get(path))
+            codec = _attributes_codec(self.running.kind, path, *added)
+            encode = codec.encode_exactly if level >= Level.V0_3 else codec.encode
+            entries[path] = Upgrade(
+                before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
+            )
+        root = entries.pop("")
+        return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries))
+
+    def additions(self) -> Iterator[Added]:
+        """
+        Yield the attributes that this server's class has and the active version lacks.
+
+        Those that only a later revision adds are left out, since txraft's parts don't write to them early.
+        """
+        if self.active is None or self.upgrade is None:
+            return
+        entry, versions = upgrades.decode(self.upgrade[1:]), self.numbers
+        for path, each in {"": entry, **entry.parts}.items():
+            names = _added(each.schema, self.schemas.get(path))
+            is_revised = path in versions and each.schema.revision > self.schemas[path].revision
+            if names and not (is_revised and each.schema.version == versions[path]):
+                title = full_name(self.running.name, path).rstrip(".")
+                codec = _attributes_codec(self.running.kind, path, *names)
+                yield Added(self.running.objects[path], title, path not in versions, codec, each.state)
+
+    def require_sound(self) -> None:
+        """
+        Refuse a class with a mistake, such as a timer that never fires.
+
+        This is only for classes that need release 0.3 or later. Any other class may have run with that mistake on an
+        earlier release, so it gets at most a warning.
+
+        :raises TypeError: the class has such a mistake.
+        """
+        if (store := store_in(self.running.machine)) is not None and store.is_open:
+            raise TypeError("__init__ uses the Database, but its tables begin empty; add the first rows in a command")
+        entry = upgrades.decode(cast(bytes, self.upgrade)[1:])
+        for path, each in {"": entry, **entry.parts}.items():
+            part = self.running.layout.parts[path]
+            for why in lost_timers(part.machine):
+                raise TypeError(why)
+            try:
+                self.running.initial_values(path, each, self.schemas)
+            except ValueError as error:
+                raise TypeError(f"the initial state of {part.title} doesn't fit its types: {error}") from None
+
+
+def forget_entry(machine: Machine) -> None:
+    """Clear the cached `now`, `elapsed` and `random`, so that the machine computes them for the current entry."""
+    attributes = machine.__dict__
+    for name in OF_ENTRY:
+        if name in attributes:
+            del attributes[name]
+
+
+def _added(schema: Schema, before: Schema | None) -> list[str]:
+    """Return the attributes of a part's schema that its previous schema doesn't have."""
+    known = before.attributes if before else ()
+    return [name for name, kind in schema.attributes.items() if name not in known and kind != PART]
+
+
+class _NoCall(msgspec.Struct, array_like=True, tag=""):
+    """A placeholder in the codec of the leader's calls, if a machine has no `on_leader` method."""
+
+
+# The codecs are cached. Making them takes longer than all the rest of a new replica, and each test of a program makes a
+# new replica.
+
+
+@functools.cache
+def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, Codec]:
+    """Return the type of the call with each tag, the codec of the clients' calls, and that of the leader's."""
+    kinds: dict[str, type] = {}
+    for tag in tags:
+        path, _, name = tag.partition("/")[0].rpartition(".")
+        about = signature_of(layout_of(machine).parts[path].methods[name])
+        kinds[tag] = call_type(tag, about.names, about.types)
+    of_clients = tuple(kind for tag, kind in kinds.items() if LEADER not in tag)
+    of_leader = tuple(kind for tag, kind in kinds.items() if LEADER in tag) or (_NoCall,)
+    return kinds, Codec(Union[of_clients]), Codec(Union[of_leader])  # noqa: UP007
+
+
+@functools.cache
+def _attributes_codec(machine: Any, path: str, *names: str) -> Codec:
+    """Return the codec for the values of these attributes of a part."""
+    return Codec(struct_of(layout_of(machine).parts[path], names))
+
+
+def struct_of(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:
+    """Return a type for values of these attributes."""
+    return msgspec.defstruct(part.machine.__name__, [(name, exact(part.attributes[name])) for name in names])

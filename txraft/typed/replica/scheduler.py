@@ -1,0 +1,145 @@
+"""Runs the methods that no client calls: `wake_at`, `wake`, and those with `@on_leader`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from txraft.typed.calls.methods import (
+    STOPPING,
+    encode_call,
+)
+from txraft.typed.calls.outcome_sums import OutcomeSums
+from txraft.typed.calls.prefixes import FROM_LEADER
+from txraft.typed.model.machine import Machine
+from txraft.typed.model.parts import full_name
+from txraft.typed.model.timers import NEVER, Dues, dues_of, earliest
+from txraft.typed.replica.running import RunningVersion, forget_entry
+from txraft.typed.snapshots.image import shown
+from txraft.typed.timer_faults import NO_RESULT, TimerFaults
+from txraft.typed.versions.additions import Additions
+
+PROPOSAL_PAUSE_MS = 50
+"""The shortest pause between two commands that `on_leader` methods propose."""
+PROPOSAL_RETRY_MS = 1000
+"""After this time, the leader calls the `on_leader` methods even without a new entry, and may repeat a command."""
+MAX_PROPOSAL_BYTES = 64 << 10
+
+
+class Scheduler:
+    """
+    The timers and the leader's proposals of one running class. Their faults and pauses outlast a change of its version.
+
+    :ivar version: the active version of that class.
+    """
+
+    def __init__(
+        self, version: RunningVersion, additions: Additions, sums: OutcomeSums, on_bug: Callable[[BaseException], None]
+    ) -> None:
+        self.version, self._machine, self._name = version, version.running.machine, version.running.name
+        self._additions, self._sums, self._on_bug = additions, sums, on_bug
+        self._timers = TimerFaults()
+        self._dues: tuple[object, Dues] = None, NEVER  # A cache: a position, and the timers as they were there.
+        # When the `on_leader` methods were last called, and after which entry. Then, by method: when it last proposed a
+        # command, and that command.
+        self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
+        self._proposed: dict[str, tuple[int, bytes]] = {}
+
+    # -- timers
+
+    def next_dues(self) -> Dues:
+        """Return when the next timer is due."""
+        # Each step that may change the state replaces the tuple `_position`. So the same tuple means the same timers.
+        if self._dues[0] is not self._machine._position:
+            self._dues = self._machine._position, earliest([*map(self._dues_of, self.version.waking.values())])
+        return self._dues[1]
+
+    def _dues_of(self, part: Machine) -> Dues:
+        dues: Dues = self._attempt(part.wake_at, dues_of, self.version.is_current) or NEVER
+        if self._timers.wakes:
+            _, time_ms, elapsed_ms = position = self._machine._position
+            self._timers.note_due(part.wake, dues.have_come(elapsed_ms, time_ms), position)
+        return dues
+
+    def failing(self, elapsed_ms: int) -> dict[str, str]:
+        """See `MachineExtras.failing_timers`."""
+        found = {}
+        for path, schema in self.version.schemas.items():
+            if schema.wakes and (fault := self._timers.of_timer(self.version.parts[path], elapsed_ms)):
+                found[full_name(path, fault[0])] = fault[1]
+        for name, (proposer, _) in self.version.proposers.items():
+            if failed := self._timers.faults.get(proposer):
+                found[name] = f"{failed.what}, so the leader doesn't run its command"
+        return {f"{self._name}.{name}": f"{self._name}.{name} {what}." for name, what in found.items()}
+
+    def wake_due(self) -> None:
+        """Call `wake` of each part whose timer is due at the machine's position."""
+        index, time_ms, elapsed_ms = self._machine._position
+        has_woken = False
+        for path, part in self.version.waking.items():
+            dues = self._dues_of(part)
+            if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
+                if not has_woken:
+                    # `wake` must get other random numbers than the command at this index.
+                    self._machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
+                self._attempt(part.wake, is_changing=True)
+                fault = self._timers.faults.get(part.wake)
+                self._sums.add_wake(index, path, fault.kind if fault else None)
+                self._timers.wakes[part.wake] = self._machine._position
+                self._additions.reset()
+
+    def _attempt(
+        self,
+        method: Callable[[], Any],
+        convert: Callable[..., Any] = lambda result: result,
+        *more: Any,
+        is_changing: bool = False,
+    ) -> Any:
+        """Call a method that no client waits for, and convert its result. None: it returned None, or it failed."""
+        result = NO_RESULT
+        try:
+            result = self.version.transactions.run(method) if is_changing and self.version.transactions else method()
+            result = None if result is None else convert(result, *more)
+        except STOPPING:
+            raise
+        except BaseException as error:
+            self._on_bug(error)
+            self._timers.note_error(method, error, result, self._machine._position[2])
+            return None
+        if self._timers.faults:
+            self._timers.faults.pop(method, None)
+        return result
+
+    # -- commands of the leader
+
+    def next_command(self, elapsed_ms: int) -> bytes | None:
+        """See `IProposingMachine`."""
+        asked_ms, position = self._asked
+        if position == self._machine._position and 0 <= elapsed_ms - asked_ms < PROPOSAL_RETRY_MS:
+            return None
+        if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):
+            return None
+        self._asked = elapsed_ms, self._machine._position
+        forget_entry(self._machine)
+        # The method that has waited longest comes first, so that a busy one can't starve the others.
+        for name in sorted(self.version.proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
+            proposer, target = self.version.proposers[name]
+            command: bytes | None = self._attempt(proposer, _leader_entry, target)
+            last_ms, last = self._proposed.get(name, (0, b""))
+            if command is not None and not (command == last and 0 <= elapsed_ms - last_ms < PROPOSAL_RETRY_MS):
+                self._proposed[name] = elapsed_ms, command
+                return command
+        return None
+
+
+def _leader_entry(arguments: object, target: Callable[..., Any]) -> bytes:
+    """Return the entry for what an `on_leader` method has returned."""
+    if not isinstance(arguments, tuple):
+        raise TypeError(f"return the arguments of {target.__qualname__} as a tuple, or None; not {shown(arguments)}")
+    call = encode_call(target, arguments, {})
+    if len(call) > MAX_PROPOSAL_BYTES:
+        raise ValueError(
+            f"the arguments of {target.__qualname__} have {len(call)} bytes; use at most {MAX_PROPOSAL_BYTES}"
+        )
+    return FROM_LEADER + call
