@@ -13,6 +13,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txraft.compat.moved import also_has_names_of
+from txraft.core.levels import Level
 from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement, Stopped, WrongVersion
 from txraft.interfaces import (
     IComparedMachine,
