@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 
+import attrs
+import msgspec
+
+from txraft.api import passing
 from txraft.client import wire
 from txraft.core import messages as m
 from txraft.core.chain import Mark, encode_marks
@@ -19,6 +23,7 @@ from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
 from txraft.node.deployments.rules import Standing
 from txraft.node.diagnosis.reason import Reason
+from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
 
 _RUNS = [
@@ -157,3 +162,35 @@ DEPLOYMENT = {
     "second Activate": c.Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 3),
 }
 """The entries 1 to 5 of a log. The frame "deployment" is the table after them, as a snapshot has it."""
+
+# -- new in release 0.5
+
+MESSAGES_0_5 = {"AppendEntriesResponse 0.5": m.AppendEntriesResponse(5, 9, 4, shared_index=81)}
+HELLOS_0_5 = {
+    "Hello 0.5": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,db=1,txraft-parts=3", level=5, version="0.5.0"),
+}
+REPLIES_0_5 = {"Result 0.5": wire.Result(2, b"?", b"methods", 3, {"pay": 2})}
+SERVER_REPORT_0_5 = attrs.evolve(
+    SERVER_REPORT,
+    findings=(Reason("disk_full", "It says: ann.", "s2", True, private="ann"),),
+    down={"s3": reports.Absence("connection refused", 2.5, "bob", private="bob")},
+    is_failure_public=True,
+    is_stopping=True,
+)
+STANDING_0_5 = msgspec.structs.replace(
+    STANDING, libraries={"attrs": "25.1.0"}, wanted_index=82, has_copy=True, may_replay=True, lacks_room=True
+)
+DEPLOYMENT_0_5 = DEPLOYMENT | {
+    "Activate 0.5": c.Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 7, {"": 2, "db": 1}, {"attrs": "25.1.0"}),
+}
+TUNNEL = tunnels._Frame(2**63, 83, 84, 85, [b"whole", b"be"], True, True)
+PASSED = {
+    "passed request": passing._Request(
+        1, b"POST", b"/call/pay", {b"idempotency-key": [b"k"]}, b"{}", "127.0.0.1", frozenset(["mails"]), True
+    ),
+    "passed next": passing._Next(2),
+    "passed cancel": passing._Cancel(3),
+    "passed response": passing._Response(1, b"7", 200, "application/json", {"Retry-After": "1"}),
+    "passed result": passing._Result(2, b"8"),
+    "passed declined": passing._Declined(3, "why", True),
+}

@@ -11,11 +11,13 @@ import pytest
 from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
 from txraft._proto import raft_pb2
+from txraft.api import passing
 from txraft.core.log import LogSlice
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
 from txraft.node.deployments import rules
+from txraft.node.requests import tunnels
 from txraft.sessions import comparisons
 from txraft.typed.calls import wire
 
@@ -32,6 +34,9 @@ BETWEEN_SERVERS = [
         ("0.4", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.4", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
         ("0.4", frames.MESSAGES_0_4, frames.HELLOS_0_4, {}),
+        ("0.5", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
+        ("0.5", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
+        ("0.5", frames.MESSAGES_0_4 | frames.MESSAGES_0_5, frames.HELLOS_0_4 | frames.HELLOS_0_5, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -83,34 +88,56 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.3", wire.Reply, frames.REPLIES_0_3),
         ("0.4", wire.Reply, frames.REPLIES_0_3 | frames.REPLIES_0_4),
         ("0.4", wire.Request, frames.REQUESTS_0_4),
+        ("0.5", wire.Reply, frames.REPLIES_0_3 | frames.REPLIES_0_4 | frames.REPLIES_0_5),
+        ("0.5", wire.Request, frames.REQUESTS_0_4),
     ],
-    ids=["0.3-from", "0.4-from", "0.4-to"],
+    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to"],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
     stream = b"".join(FRAMES[release][name] for name in values)
     assert wire.Reader(kind, 4096).feed(stream) == [*values.values()]
 
 
-@pytest.mark.parametrize("release", ["0.3", "0.4"])
-def test_the_report_of_a_server_is_read(release):
-    assert reports.decode(FRAMES[release]["ServerReport"]) == frames.SERVER_REPORT
+@pytest.mark.parametrize(
+    ("release", "report"),
+    [("0.3", frames.SERVER_REPORT), ("0.4", frames.SERVER_REPORT), ("0.5", frames.SERVER_REPORT_0_5)],
+)
+def test_the_report_of_a_server_is_read(release, report):
+    assert reports.decode(FRAMES[release]["ServerReport"]) == report
 
 
-def test_what_a_server_of_0_4_says_about_its_code_is_read():
-    payload = FRAMES["0.4"]["Standing"]
-    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.Standing)) == (rules.STANDING, frames.STANDING)
+@pytest.mark.parametrize(("release", "standing"), [("0.4", frames.STANDING), ("0.5", frames.STANDING_0_5)])
+def test_what_a_server_says_about_its_code_is_read(release, standing):
+    payload = FRAMES[release]["Standing"]
+    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.Standing)) == (rules.STANDING, standing)
 
 
-def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code():
+def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before():
+    frozen = FRAMES["0.5"]
+    assert tunnels._frames.decode(frozen["tunnel"].removeprefix(tunnels.FRAME)) == frames.TUNNEL
+    assert_begins_alike(frozen["tunnel"][1:], msgspec.msgpack.encode(frames.TUNNEL))
+    for name, message in frames.PASSED.items():
+        assert msgspec.msgpack.decode(frozen[name], type=type(message)) == message
+        assert_begins_alike(frozen[name], passing._encode(message))
+
+
+def assert_begins_alike(frozen, today):
+    """An earlier release ignores further fields at the end of an array."""
+    fields = msgspec.msgpack.decode(frozen)
+    assert msgspec.msgpack.decode(today)[: len(fields)] == fields
+
+
+@pytest.mark.parametrize(("release", "entries"), [("0.4", frames.DEPLOYMENT), ("0.5", frames.DEPLOYMENT_0_5)])
+def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code(release, entries):
     replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
-    for index, (name, entry) in enumerate(frames.DEPLOYMENT.items(), 1):
-        assert comparisons.decode(FRAMES["0.4"][name]) == entry
-        replayed.apply(comparisons.Point(index, 1000 + index), FRAMES["0.4"][name])
-    records = FRAMES["0.4"]["deployment"]
+    for index, (name, entry) in enumerate(entries.items(), 1):
+        assert comparisons.decode(FRAMES[release][name]) == entry
+        replayed.apply(comparisons.Point(index, 1000 + index), FRAMES[release][name])
+    records = FRAMES[release]["deployment"]
     assert restored.read(records, restored.read(records, 0)) == len(records)
-    assert replayed.code == restored.code == frames.DEPLOYMENT["second Activate"]
+    assert replayed.code == restored.code == [*entries.values()][-1]
     assert restored.of("name.0.0a1b2c3d").changed == {"s2": ("balances",)}
-    assert b"".join(replayed.records()) == records, "servers of 0.4 get these in snapshots"
+    assert b"".join(replayed.records()) == records, "servers of that release get these in snapshots"
 
 
 def test_the_entries_of_comparisons_and_their_table_give_the_same_alarm():

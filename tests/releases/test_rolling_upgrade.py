@@ -7,6 +7,7 @@ import importlib
 import itertools
 import json
 import pathlib
+import re
 import shutil
 import threading
 import urllib.request
@@ -34,6 +35,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
+YARDS = pathlib.Path(__file__).parent / "data" / "0.5"
 IN_THE_SOAK = ("0.2", "0.3", "0.4")
 """The gate upgrades the key-value store from the first release and from the last one."""
 
@@ -242,7 +244,7 @@ def send_mails(machine, errors):
         errors.append(error)
 
 
-@pytest.mark.parametrize("release", ["0.4"], indirect=True)
+@pytest.mark.parametrize("release", [pytest.param("0.4", marks=pytest.mark.soak), "0.5"], indirect=True)
 def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(WORKS.parent)
     servers, api_ports = Servers(tmp_path, stack, release, "state_machine=works:Works", port_key="client_port"), []
@@ -278,6 +280,45 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
     mails = [f"'Thank you, {way} {number}'" for number in range(count // 2) for way in ("call", "key")]
     assert sorted(each for each in machine.contents() if each.startswith("'Thank")) == sorted(mails)
     servers.wait_until_equal()
+
+
+@pytest.mark.parametrize("release", ["0.5"], indirect=True)
+def test_a_version_and_a_migration_begin_beside_a_member_of_0_5(tmp_path, stack, release, monkeypatch):
+    monkeypatch.syspath_prepend(YARDS)
+    servers = Servers(tmp_path, stack, release, "state_machine=yard:Yard", port_key="client_port")
+    a, b, old = servers.all
+    for server in servers.all:
+        for module in YARDS.glob("*.py"):
+            shutil.copy(module, server.directory)
+        servers.start_old(server)
+    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
+    machine = stack.enter_context(connect(importlib.import_module("yard").Yard, addresses, timeout=DEADLINE_S))
+
+    def deploy(server, start, module):
+        terminate(server.process)
+        path = server.directory / "raft.conf"
+        path.write_text(re.sub(r"\w+:Yard", f"{module}:Yard", path.read_text()))
+        index = max(servers.status(each)["applied_index"] for each in servers.all)
+        start(server)
+        wait_until(lambda: servers.status(server)["applied_index"] >= index, "the server has caught up")
+
+    def has_new_rules():
+        return machine.attempt("SELECT '' AS data, 1 AS number", converts=True) != "DatabaseError"
+
+    assert not has_new_rules()
+    servers.wait_until_equal()
+    for server in (a, b):
+        deploy(server, servers.start_new, "yard_2")
+    terminate(old.process)
+    assert machine.attempt("SELECT * FROM tags") == "[]", "the version has come with the code"
+    deploy(old, servers.start_old, "yard_3")
+    for server in (a, b):
+        deploy(server, servers.start_new, "yard_3")
+    wait_until(lambda: machine.contents()[0] == "3", "the migration")
+    assert not has_new_rules()
+    servers.wait_until_equal()
+    deploy(old, servers.start_new, "yard_3")
+    wait_until(has_new_rules, "the new revision")
 
 
 @pytest.mark.soak

@@ -34,8 +34,10 @@ def server_command(directory: pathlib.Path) -> list[str]:
     return ["env", f"PYTHONPATH={directory}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
 
 
-def post_with_key(port: int, method: str, arguments: dict[str, object], key: str) -> tuple[int, object]:
-    """Return the status of a call at an `api_port`, and the result or the exception's name. 0: there is no answer."""
+def post_with_key(
+    port: int, method: str, arguments: dict[str, object], key: str, field: str = "exception"
+) -> tuple[int, object]:
+    """Return the status of a call at an `api_port`, and the result or this field of the error. 0: no answer."""
     headers = {"Content-Type": "application/json", "Idempotency-Key": key}
     try:
         with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)) as connection:
@@ -44,7 +46,7 @@ def post_with_key(port: int, method: str, arguments: dict[str, object], key: str
             body = json.load(answer)
     except (OSError, http.client.HTTPException):
         return 0, None
-    return answer.status, body if answer.status == 200 else body.get("exception")
+    return answer.status, body if answer.status == 200 else body.get(field)
 
 
 def reply_to(port, request):
