@@ -123,6 +123,7 @@ LOG_DIFFERS = _code("log_differs")
 # -- for `raftctl why` alone: they never count for the verdict
 
 MACHINE_UPGRADE = _code("machine_upgrade")
+HOSTS_DIFFER = _code("hosts_differ")
 MIGRATION_WAITS = _code("migration_waits")
 MIGRATION_RUNS = _code("migration_runs")
 OLD_CLASS_NEEDED = _code("old_class_needed")

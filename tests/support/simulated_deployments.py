@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from zope.interface import implementer
 
 from tests.support.simulated_clients import Network
-from tests.support.tills import first
+from tests.support.tills import first, host
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.errors import ChildFailed, WrongVersion
@@ -35,7 +35,23 @@ def show_code(monkeypatch):
 
 def _code_with_libraries(witness):
     code = witness._machine.code
-    return code and attrs.evolve(code, libraries=getattr(witness._machine, "libraries", {}))
+    return code and attrs.evolve(code, **getattr(witness._machine, "installed", {"libraries": {}}))
+
+
+class Notes:
+    """The file `outcomes` of one simulated disk."""
+
+    def __init__(self):
+        self.slots = {}
+
+    def read(self, slot):
+        return self.slots.get(slot, b"")
+
+    def write(self, slot, note):
+        self.slots[slot] = note
+
+    def close(self):
+        pass
 
 
 @implementer(IKeptCode)
@@ -45,19 +61,23 @@ class KeptCode:
 
     :ivar problem: with one, each child fails.
     :ivar fatal_index: a child crashes at this entry.
+    :ivar lacks_library: this code can't be imported.
     """
 
     def __init__(self, world, name):
         self.copies, self.problem, self.replays = {}, "", 0
         self._world, self._name, self.fatal_index = world, name, 0
+        self.lacks_library = None
 
     def has(self, code):
-        return code.fingerprint in self.copies
+        return self._key_of(code) is not None
+
+    def _key_of(self, code):
+        return next((key for key in reversed(self.copies) if code.has_source(key[0], dict(key[1]))), None)
 
     def keep_only(self, codes):
-        fingerprints = {each.fingerprint for each in codes}
-        own = self._world.codes[self._name]
-        self.copies = {key: code for key, code in self.copies.items() if key in fingerprints or code is own}
+        keys = {*map(self._key_of, codes), self._world.key_of(self._name)}
+        self.copies = {key: code for key, code in self.copies.items() if key in keys}
 
     def probe(self, code):
         return Deferred.fromCoroutine(self._start())
@@ -83,12 +103,16 @@ class KeptCode:
             while (coming := reader.next_sessions()) is not None:
                 sessions.append(await coming)
             reader.close()
-        machine = self._world.new_machine(self._name, self.copies[order.code.fingerprint])
+        key = self._key_of(order.code)
+        if self.copies[key] is self.lacks_library:
+            raise ChildFailed("No module named 'rates'", "ModuleNotFoundError")
+        machine = self._world.new_machine(self._name, self.copies[key])
+        machine.installed["further"] = dict(key[1])
         child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
         try:
             state = kept_code.replay(child, order, sessions, chunks, runs, lambda: None)
         except WrongVersion as error:
-            raise ChildFailed(str(error)) from None
+            raise ChildFailed(str(error), type(error).__name__) from None
         writer = store.begin(order.meta)
         try:
             for chunk in state.sessions.chunks():
@@ -109,9 +133,11 @@ class World:
     :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
     :ivar kept: each server's copies. Without `has_copies`, they stay empty, as for a class in `__main__`.
     :ivar libraries: those that are installed on each host. A server finds them at its start.
+    :ivar files: the same for further files, whose text is also their hash. So are `builds` and `environment`.
     """
 
-    def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, **settings):
+    def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, files=None, **settings):
+        self.files, self.builds, self.environment, self.notes = files or {}, {}, {}, {}
         self.has_copies, self.kept, self.libraries = has_copies, {}, {}
         self.codes, self.told, self.snapshots = {}, {}, []
         self.rng, self._numbers = random.Random(seed), itertools.count()
@@ -132,8 +158,27 @@ class World:
 
     def new_machine(self, name, code=None):
         machine = TypedStateMachine((code or self.codes[name]).Till)
-        machine.libraries = self.libraries.get(name, {"rates": "1.0"})
+        machine.installed = {
+            "libraries": self.libraries.get(name, {"rates": "1.0"}),
+            "further": self.files.get(name, {}),
+            "builds": self.builds.get(name, {"Python": "3.11"}),
+        }
+        apply, environment = machine.apply, self.environment.get(name, {})
+
+        def apply_here(*arguments):
+            host.SEEN = machine.installed["further"] | environment
+            return apply(*arguments)
+
+        machine.apply = apply_here
         return machine
+
+    def key_of(self, name):
+        return code_of(self.codes[name].Till).fingerprint, tuple(self.files.get(name, {}).items())
+
+    def with_other_hosts(self):
+        """Let the same entry have other results on another host, or after a restart. The test judges them."""
+        self.cluster.record.require_table, self.cluster.record.skews = lambda *facts: None, {}
+        return self
 
     # -- operators
 
@@ -144,8 +189,11 @@ class World:
         self.cluster.start(name)
         self.cluster._settings = usual
         kept = self.node(name)._replays.kept = self.kept.setdefault(name, KeptCode(self, name))
+        evidence = self.node(name).evidence
+        evidence.store = self.notes.setdefault(name, Notes())
+        evidence.start(self.node(name).raft)
         if self.has_copies:
-            kept.copies[code_of(self.codes[name].Till).fingerprint] = self.codes[name]
+            kept.copies[self.key_of(name)] = self.codes[name]
 
     def kill(self, *names):
         for name in names:
@@ -188,6 +236,9 @@ class World:
 
     def reasons(self, name):
         return {reason.code: reason for reason in self.node(name).rollout.reasons()}
+
+    def alarms(self):
+        return [found.sentence for name in self.up() if (found := self.reasons(name).get("past_changed"))]
 
     def is_ready(self, name):
         node = self.node(name)

@@ -51,6 +51,7 @@ from txraft.interfaces import IStateMachine
 from txraft.node.applier import Applier
 from txraft.node.belonging import Belonging, PeerDisks
 from txraft.node.deployments.deployments import Deployments
+from txraft.node.deployments.evidence import Evidence
 from txraft.node.deployments.kept_code import IKeptCode
 from txraft.node.deployments.migrations import Migrations
 from txraft.node.deployments.replays import Replays
@@ -200,9 +201,12 @@ class RaftNode(Service):
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
-        self._replays = replays = Replays(server, state, store.snapshots, snapshots)
+        self.evidence = evidence = Evidence(server, state)
+        self._replays = replays = Replays(server, state, store.snapshots, snapshots, evidence)
         self.kept_code: IKeptCode | None = None  # The copies of the user's source. Set it before the start.
-        self.deployments = deployments = Deployments(server, state, replicas, snapshots, upgrades, replays, end_reads)
+        self.deployments = deployments = Deployments(
+            server, state, replicas, snapshots, upgrades, replays, evidence, end_reads
+        )
         self.rollout = Reporter(server, state, deployments, replicas, replays)
         self.migrations = Migrations(server, state, upgrades, snapshots, forker)
         self._stopping = Stopping(server, state, store, snapshots, deployments)
@@ -215,6 +219,7 @@ class RaftNode(Service):
         snapshots, replicas, deployments = self.snapshots, self.replicas, self.deployments
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
+        snapshots.before_taking = self.evidence.before_snapshot
         snapshots.on_restored = self._restored
         snapshots.is_rebuilding = lambda: bool(replicas.rebuild_index)
         snapshots.receiver.is_wanted = replicas.wants
@@ -222,7 +227,8 @@ class RaftNode(Service):
         snapshots.receiver.before_receiving = replicas.before_receiving
         replicas.witnesses = deployments.witnesses
         replicas.on_compared = deployments.note
-        self._replays.on_other_libraries = deployments.warn_of_libraries
+        replicas.is_rolling = deployments.is_rolling
+        self._replays.on_unsure = deployments.warn
         deployments.on_looked = self.rollout.announce
         deployments.explain_outage = self.rollout.explain_outage
         self.succession.preferred += (
@@ -646,6 +652,7 @@ class RaftNode(Service):
             if self._tick_call is not None and self._tick_call.active():
                 self._tick_call.cancel()
             self._stopping.note_served()
+            self.evidence.stop()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
         return self._within_timeout(self._closed)
@@ -692,7 +699,7 @@ class RaftNode(Service):
         if isinstance(message, Report):
             if not any(
                 part.receive(sender, message.payload)
-                for part in (self.tunnels, self.deployments, self.migrations, self.typed_tunnels)
+                for part in (self.tunnels, self.deployments, self.evidence, self.migrations, self.typed_tunnels)
             ):
                 self.on_report(sender, message.payload)
         else:
@@ -874,6 +881,8 @@ class RaftNode(Service):
 
     def _applied(self, raft: Raft, run: EntryRun) -> bool:
         """React to a run of entries that was just applied. Return whether applying must pause after it."""
+        if self.evidence.is_enabled:
+            self.evidence.applied(raft, run)
         is_trusted = self._state.is_trusted
         if run.kind is EntryKind.CHECK:
             self.replicas.applied(raft, run)

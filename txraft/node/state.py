@@ -6,7 +6,7 @@ A snapshot from disk becomes the state in small steps, so that heartbeats are ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextvars import copy_context
 from decimal import getcontext, setcontext
 from enum import IntEnum
@@ -26,8 +26,9 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.machine_extras import extras_of
+from txraft.node.outcomes import Outcomes
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Activate, Point
+from txraft.sessions.comparisons import Activate, Point, differing_names
 from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
@@ -47,10 +48,12 @@ class Unconfirmed(IntEnum):
 
     NONE = 0
     DIGEST = 1
-    """The active code has replayed the log, and has given another digest than before the restart."""
+    """The active code has replayed the log, and has given another digest or other outcomes than before the restart."""
     LIBRARIES = 2
-    """The active source has applied an entry, but with other versions of libraries."""
-    SOURCE = 3
+    """The active source has applied an entry, but with other libraries or another Python."""
+    FILES = 3
+    """Code with the active fingerprint has applied an entry, but with other further files."""
+    SOURCE = 4
     """Source that wasn't the active source has applied an entry."""
 
 
@@ -72,7 +75,8 @@ class State:
     :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
     :ivar is_trusted: whether `code` is active and the state is confirmed.
     :ivar activations: the code that was active at `origin`, if there was any, and each later one.
-    :ivar ignores_libraries: whether other versions of libraries count as the same code. Only a child sets this.
+    :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
+    :ivar outcomes: see `Outcomes`.
     :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
         that this server had there before its restart. 0: no such comparison is pending.
     """
@@ -85,7 +89,12 @@ class State:
         self.code = self._code = code
         self.changed_index = self.unconfirmed_index = self.unchecked_index = 0
         self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
-        self.ignores_libraries = False
+        self.ignored: Collection[Unconfirmed] = ()
+        self._difference = Unconfirmed.NONE
+        """How `code` differs from the active code."""
+        self._compared: tuple[Code | None, Activate | None] = None, None
+        self._since_equal = Unconfirmed.NONE, 0
+        """What `unconfirmed` and `unconfirmed_index` would be if each equal digest had confirmed the state."""
         self.has_inactive_code, self.is_trusted = False, True
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
@@ -100,6 +109,7 @@ class State:
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
         self.extras = extras_of(machine)
+        self.outcomes = Outcomes(self.extras.outcomes)
         self._note_code()
 
     @property
@@ -111,6 +121,21 @@ class State:
     def libraries(self) -> dict[str, str]:
         """The versions of the libraries that `code` uses, by name."""
         return self.code.libraries if self.code else {}
+
+    @property
+    def further(self) -> dict[str, str]:
+        """See `Code`."""
+        return self.code.further if self.code else {}
+
+    @property
+    def builds(self) -> dict[str, str]:
+        """See `Code`."""
+        return self.code.builds if self.code else {}
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether the state is confirmed, or at least `==` to a confirmed one."""
+        return not self._since_equal[0]
 
     @property
     def awaits_versions(self) -> bool:
@@ -131,15 +156,28 @@ class State:
         """Return whether a snapshot that ends at this entry would replace unconfirmed effects."""
         return 0 < self.unconfirmed_index <= snapshot_index and snapshot_index > self.origin
 
-    def confirm(self) -> None:
-        """Mark the state as confirmed: it is known to be what the active code has made."""
-        self.unconfirmed, self.unconfirmed_index = Unconfirmed.NONE, 0
+    def note_equal(self, index: int) -> None:
+        """Note that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
+        self._since_equal = Unconfirmed.NONE, 0
+        self.outcomes.restart(index)
+
+    def settle_for_equal(self) -> bool:
+        """Count the state as confirmed up to its last equal digest. Return whether that changes anything."""
+        before = self.unconfirmed_index
+        self.unconfirmed, self.unconfirmed_index = self._since_equal
         self._note_code()
+        return self.unconfirmed_index != before
+
+    def confirm(self, index: int) -> None:
+        """Mark the state as what the active code has made, up to the entry that was just applied."""
+        self.note_equal(index)
+        self.settle_for_equal()
 
     def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
         """Mark the state as unconfirmed from this entry on. An earlier index and a higher cause are kept."""
         self.unconfirmed = max(self.unconfirmed, cause)
         self.unconfirmed_index = min(self.unconfirmed_index or index, index)
+        self._since_equal = max(self._since_equal[0], cause), min(self._since_equal[1] or index, index)
         self.is_trusted = False
 
     def restored(self, snapshot: Snapshot) -> None:
@@ -147,7 +185,8 @@ class State:
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
         active, additions = self._comparisons.code, self.extras.txraft_additions
         self.activations = [] if active is None else [active]
-        self.confirm()
+        self.confirm(self.origin)
+        self.outcomes.restored(self.origin)
         if self.origin >= self.unchecked_index:
             self.unchecked_index = 0
         # Under release 0.4, this code may have filled new fields before the old class wrote the snapshot.
@@ -157,11 +196,21 @@ class State:
     def _note_code(self) -> None:
         own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
         self.code = own if isinstance(own, Code) else self._code
-        libraries = active.libraries if active is not None and self.ignores_libraries else self.libraries
-        self.has_inactive_code = active is not None and not active.is_of(self.fingerprint, libraries or {})
+        if self._compared[0] is not self.code or self._compared[1] is not active:
+            self._compared = self.code, active
+            self._difference = Unconfirmed.NONE if active is None else self._difference_from(active)
+        self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
         if additions is not None and additions.is_protected is (active is None):
             self.run(additions.protect, active is not None)
+
+    def _difference_from(self, active: Activate) -> Unconfirmed:
+        is_same = {
+            Unconfirmed.SOURCE: active.fingerprint == self.fingerprint,
+            Unconfirmed.FILES: not differing_names(active.further, self.further),
+            Unconfirmed.LIBRARIES: active.has_libraries(self.libraries, self.builds),
+        }
+        return next((way for way in is_same if not is_same[way] and way not in self.ignored), Unconfirmed.NONE)
 
     def _note_change(self, run: EntryRun) -> None:
         self.changed_index = run.last_index
@@ -169,9 +218,7 @@ class State:
             self._mark_own_code_unconfirmed(run.first_index)
 
     def _mark_own_code_unconfirmed(self, index: int) -> None:
-        active = self._comparisons.code
-        has_same_source = active and active.fingerprint == self.fingerprint
-        self.mark_unconfirmed(index, Unconfirmed.LIBRARIES if has_same_source else Unconfirmed.SOURCE)
+        self.mark_unconfirmed(index, self._difference)
 
     def _note_activation(self, index: int, code: Activate) -> None:
         """Note that the entry at `index` has activated `code`, from `code.first_index` on. That may be in the past."""
@@ -180,7 +227,9 @@ class State:
             self.extras.txraft_files.note_switch(self.activations[-1].modules, code.modules)
         self.activations.append(code)
         if self.unconfirmed_index >= first_index:
-            self.confirm()
+            self.confirm(index)
+        elif self._since_equal[1] >= first_index:
+            self.note_equal(index)
         self._note_code()
         if not is_first and first_index <= self.origin:
             # The activation covers entries that are in the snapshot, and the old code has applied those.
@@ -241,6 +290,8 @@ class State:
             self._comparisons.apply(Point(index, run.time_ms), data)
             if (active := self._comparisons.code) is not before and active is not None:
                 self._note_activation(index, active)
+            if active is not before or ((last := self._comparisons.last) and last.current.at.index == index):
+                self.outcomes.mark(index)
         return range(run.first_index, run.last_index + 1)
 
     def _advance(self, run: EntryRun) -> None:

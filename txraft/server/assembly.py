@@ -57,6 +57,7 @@ from txraft.server.service import (
     Greeting,
     Part,
 )
+from txraft.storage.outcome_file import OutcomeFile
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 
@@ -162,6 +163,7 @@ def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: 
     # Imported only if needed: txraft's own machines have no source to keep.
     from txraft.server.kept_source.service import around_node
 
+    node.evidence.store = OutcomeFile(plan.config.data_dir)
     before, after = around_node(plan, machine, node, reactor)
     return [*before, service, *after]
 

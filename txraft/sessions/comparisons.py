@@ -62,6 +62,7 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
     :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
     :ivar is_partial: the state has values in fields that the active version lacks, which the digests leave out.
+    :ivar exact: see `MachineExtras.exact_digest`. It is set only while a server is unconfirmed or on standby.
     """
 
     index: int
@@ -75,6 +76,7 @@ class Report(Struct, frozen=True, tag="report"):
     asks_again: bool = False
     changed_parts: tuple[str, ...] | UnsetType = UNSET
     is_partial: bool | UnsetType = UNSET
+    exact: bytes | UnsetType = UNSET
 
     def says_same(self, other: Report) -> bool:
         """Return whether both describe the same state, or have the same problem."""
@@ -117,9 +119,9 @@ class Activate(Struct, frozen=True, tag="activate"):
         """Return whether a server or a copy with this fingerprint and these further files has this code's source."""
         return self.fingerprint == fingerprint and not differing_names(self.further, further)
 
-    def is_of(self, fingerprint: str, libraries: Mapping[str, str] | None) -> bool:
-        """Return whether a server with this source and these libraries has this code."""
-        return self.fingerprint == fingerprint and (self.libraries is UNSET or self.libraries == libraries)
+    def has_libraries(self, libraries: Mapping[str, str] | None, builds: Mapping[str, str]) -> bool:
+        """Return whether a server with these libraries and builds has this code's."""
+        return (self.libraries is UNSET or self.libraries == libraries) and not differing_names(self.builds, builds)
 
 
 def differing_names(recorded: Mapping[str, str] | UnsetType, found: Mapping[str, str]) -> list[str]:

@@ -14,6 +14,7 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.deployments import rules, texts
+from txraft.node.deployments.evidence import Evidence
 from txraft.node.deployments.replays import Replays
 from txraft.node.deployments.rules import MAY, Facts, Leaving, Standing, Step
 from txraft.node.deployments.standings import Standings
@@ -51,6 +52,7 @@ class Deployments:
         snapshots: SnapshotKeeper,
         upgrades: Upgrades,
         replays: Replays,
+        evidence: Evidence,
         end_reads: Callable[[Refusal], None],
     ) -> None:
         self.is_busy = self.is_leaving = False
@@ -60,6 +62,9 @@ class Deployments:
         self._served_index = self._accepted_index = self._wanted_index = 0
         self._waited_s = self._leaves_at = self._look_at = 0.0
         self._served_under: Activate | None = None
+        self._evidence = evidence
+        self._is_joining, self._equal_s = False, 0.0
+        """See `rules.has_host_files`."""
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
         self._appended: tuple[Leader | None, int] = None, 0
@@ -93,10 +98,11 @@ class Deployments:
         """:param served_index: see `Recovered`."""
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
-        self._is_new = raft.log.last_index == 0
+        self._is_new = self._is_joining = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
             self._replicas.check_replay(raft)
+        self._evidence.start(raft)
         self.note(raft)
 
     # -- the facts
@@ -113,7 +119,7 @@ class Deployments:
         others, members, level = self.standings.others(raft), raft.membership.members, 0
         if isinstance(role, Leader):
             up = [each for each in role.progress if each in members and not server.is_down(role, each)]
-            level = next(filter(self._upgrades.all_know, (Level.V0_5, Level.V0_4)), 0)
+            level = next(filter(self._upgrades.all_know, (Level.V0_6, Level.V0_5, Level.V0_4)), 0)
         else:
             up = [raft.leader_id] if raft.leader_id else []
         return Facts(
@@ -129,6 +135,8 @@ class Deployments:
             level=level,
             fingerprint=state.fingerprint,
             libraries=state.libraries,
+            further=state.further,
+            builds=state.builds,
             has_inactive_code=state.has_inactive_code,
             unconfirmed=state.unconfirmed,
             unconfirmed_index=state.unconfirmed_index,
@@ -142,7 +150,7 @@ class Deployments:
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
-            has_waited=self._waited_s >= rules.LIBRARY_WAIT_S,
+            has_waited=self._waited_s >= rules.wait_s(self._replays.progress),
         )
 
     @property
@@ -171,6 +179,13 @@ class Deployments:
         """Return the other members that are up, and have a confirmed state."""
         return [server_id for server_id, each in self.standings.others(raft).items() if each.is_confirmed]
 
+    def is_rolling(self, raft: Raft) -> bool:
+        """Return whether a server doesn't serve, so that it needs exact digests and notes. Release 0.6 begins them."""
+        active = self._table.code
+        if active is None or active.further is UNSET:
+            return False
+        return not (self._state.is_trusted and all(each.serves for each in self.standings.others(raft).values()))
+
     def standing(self, raft: Raft, facts: Facts) -> Standing:
         """Return what this server tells the others."""
         last, active = self._replicas.confirmation.result, facts.active
@@ -193,6 +208,10 @@ class Deployments:
             has_copy=has_copy,
             may_replay=rules.may_replay(facts),
             lacks_room=not raft.has_room,
+            further=facts.further,
+            builds=facts.builds,
+            unproven=self._evidence.unproven,
+            has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s),
         )
 
     # -- what this server may do
@@ -251,11 +270,9 @@ class Deployments:
         if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
             return
         if step is Step.GO_ON:
-            has_libraries = facts.unconfirmed is not Unconfirmed.LIBRARIES
-            self._warn(
-                texts.other_digest(self._replicas.confirmation.parts) if has_libraries else texts.OTHER_LIBRARIES
-            )
-            self._replicas.keep_state()
+            replay = texts.other_replay(self._replicas.confirmation.parts, self._evidence.mismatch)
+            self.warn(texts.CAUSES.get(facts.unconfirmed, replay))
+            self._replicas.keep_state(leader.raft)
             return
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
@@ -274,6 +291,7 @@ class Deployments:
             first_index,
             dict(state.extras.class_versions) if facts.level >= Level.V0_5 else UNSET,
             facts.libraries if rules.records_libraries(facts) else UNSET,
+            *rules.hashes_to_record(facts),
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):
@@ -343,7 +361,11 @@ class Deployments:
         if state.is_confirmed_by(self._snapshots.newest_index):
             self._replicas.restore_confirmed(raft)
         facts = self.facts(raft)
+        if rules.settles_for_equal(facts) and state.settle_for_equal():
+            facts = self.facts(raft)
         self._follow(raft, facts)
+        self._settle_mismatch(facts)
+        self._note_standby(raft, facts)
         if facts.is_current and (state.is_trusted or rules.is_served(facts)):
             # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
@@ -357,7 +379,7 @@ class Deployments:
             self._replays.begin(raft)
         self._exchange(raft, facts)
         if active is not None:
-            self._upgrades.found(Level.V0_4 if active.versions is UNSET else Level.V0_5)
+            self._upgrades.found(_level_of(active))
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
             # Take a snapshot, so that a restart need not replay entries of the old code.
             self._needs_snapshot = False
@@ -366,6 +388,24 @@ class Deployments:
         self.on_looked(raft, facts)
         if active and facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values()):
             self._look_at = self._clock.seconds() + CALM_S
+
+    def _settle_mismatch(self, facts: Facts) -> None:
+        """After a replay with other outcomes, warn unless the state that has replaced it is known to be right."""
+        found = self._evidence.mismatch
+        if found is not None and (is_right := rules.is_vouched_for(facts, found.last_index)) is not None:
+            if not is_right:
+                self.warn(texts.other_replay((), found))
+            self._evidence.note_mismatch(None)
+
+    def _note_standby(self, raft: Raft, facts: Facts) -> None:
+        if not facts.has_inactive_code or self._replicas.confirmation.result is Result.DIFFERS:
+            self._equal_s = 0.0
+        elif facts.is_current and rules.is_served(facts):
+            self._equal_s += self._server.settings.tick_s
+        # A state that is still catching up names an earlier active code, or none.
+        has_joined = raft.applied_index >= facts.membership_index
+        if facts.active and facts.is_trusted and facts.server_id in facts.membership.members and has_joined:
+            self._is_joining = False
 
     def _note_comparison(self) -> None:
         """Note whether a check has compared this standby since it caught up. Checks in the replayed log don't count."""
@@ -382,6 +422,7 @@ class Deployments:
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Say what this server needs. As a confirmed leader, give the others what they need."""
         state, standing = self._state, self.standing(raft, facts)
+        self._evidence.tell(facts.others, self.is_rolling(raft), facts.is_current)
         self.standings.tell(raft, standing)
         if not rules.takes_snapshot(facts, standing.wants):
             self._wanted_index = 0
@@ -395,13 +436,16 @@ class Deployments:
         if given.rebuilds:
             self._replicas.send_state(raft, given.rebuilds)
 
-    def warn_of_libraries(self) -> None:
-        """Say that the past may have changed, since a child has replayed entries with other libraries than they had."""
-        self._warn(texts.OTHER_LIBRARIES)
-
-    def _warn(self, cause: str) -> None:
+    def warn(self, cause: str) -> None:
+        """Say that the past may have changed, until this server is restarted."""
+        self._evidence.note_mismatch(None)
         self.changed_past = texts.changed_past(cause)
         self._log.error("{sentence}", sentence=self.changed_past)
+
+
+def _level_of(active: Activate) -> Level:
+    """Return the level that all members had when this code was activated."""
+    return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
 
 
 def _is_current(raft: Raft) -> bool:

@@ -8,7 +8,7 @@ files and the processes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -18,11 +18,14 @@ from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import IStateMachine
+from txraft.node.outcomes import Note, Outcomes
 from txraft.node.replicas.digests import Digester
 from txraft.node.state import Restoring, State, Unconfirmed
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Report, differing_parts
 from txraft.user_code.fingerprint import code_of
+
+_CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"
 
 
 @attrs.frozen
@@ -33,8 +36,11 @@ class Replay:
     :ivar code: the entry that has activated that code.
     :ivar snapshot: the state before the first entry; None: the initial state.
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
-    :ivar expected: this server's last digest among these entries; None if there is none.
+    :ivar expected: the last digest of a confirmed server among these entries; None if there is none.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
+    :ivar notes: the outcomes that these entries had the first time.
+    :ivar ignores_results: whether calls may have other results, as long as the same ones raise.
+    :ivar is_substitute: `code` is the server's own, and runs instead of the code that was active.
     """
 
     code: Activate
@@ -42,6 +48,22 @@ class Replay:
     meta: SnapshotMeta
     expected: Report | None = None
     ignores_libraries: bool = False
+    notes: tuple[Note, ...] = ()
+    ignores_results: bool = False
+    is_substitute: bool = False
+
+    @property
+    def proven_index(self) -> int:
+        """The last entry that a server is known to have applied; 0 if there is no evidence."""
+        return max([self.expected.index if self.expected else 0, *(each.index for each in self.notes)])
+
+
+class OtherExceptions(WrongVersion):
+    """In a replay, other calls have raised than the first time."""
+
+
+class OtherResults(WrongVersion):
+    """In a replay, the same calls have raised as the first time, but results differ."""
 
 
 class FailedAtEntry(ChildFailed):
@@ -91,7 +113,11 @@ def replay(
     :raises FatalError: see `State.apply`.
     """
     state = State(machine, code=code_of(type(machine)))
-    state.ignores_libraries = order.ignores_libraries
+    # The server has chosen the copy by its further files.
+    state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
+    if order.is_substitute:
+        state.ignored = [*Unconfirmed]
+    state.outcomes.expect(order.notes)
     if order.snapshot is not None:
         restoring = Restoring(state, order.snapshot)
         for add, source in ((restoring.add_sessions, sessions), (restoring.add, chunks)):
@@ -99,16 +125,35 @@ def replay(
                 add(chunk)
                 alive()
         restoring.finish()
-    for run in runs:
+    for run in _cut(runs, state.outcomes):
         state.apply(run)
         alive()
         if state.unconfirmed is Unconfirmed.LIBRARIES:
             raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
         if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
             _require_digest(state, order.expected, alive)
+        if state.outcomes.stops[:1] == [run.last_index]:
+            _require_outcomes(state, order)
     if state.unconfirmed_index:
         raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
     return state
+
+
+def _cut(runs: Iterable[EntryRun], outcomes: Outcomes) -> Iterator[EntryRun]:
+    for run in runs:
+        while outcomes.stops and (index := outcomes.stops[0] + 1) <= run.last_index:
+            yield run.before(index)
+            run = run.having(index, run.commands[index - run.first_index :])
+        yield run
+
+
+def _require_outcomes(state: State, order: Replay) -> None:
+    found = state.outcomes.compare()
+    # Up to its check, the digest decides.
+    if found is None or (order.expected is not None and found.last_index <= order.expected.index):
+        return
+    if found.is_of_exceptions or not order.ignores_results:
+        raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {_CAUSES}")
 
 
 def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -> None:
@@ -118,7 +163,4 @@ def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -
     method, digest = str(digester.machine.digest_method), digester.compute(alive)
     found = Report(expected.index, expected.server_id, expected.directory, method=method, digests=digest.parts)
     if parts := differing_parts(found, [expected]):
-        raise WrongVersion(
-            f"it gives another state than it gave the first time, in {', '.join(parts)}. A command may read the "
-            "environment, a file or a clock"
-        )
+        raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {_CAUSES}")

@@ -8,31 +8,47 @@ runs after the other.
 The kept code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
 before that entry, so all earlier results are confirmed. The rest needs an `Excuse`, because a child's timeout or lack
 of memory doesn't prove that no server has applied the entry.
+
+A child compares its replay with the last digest and the notes of outcomes. If it fails, and no voter can do better, the
+next child may get a `Concession`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 
-from msgspec import UNSET
+import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.node.deployments import kept_code
-from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode
+from txraft.node.deployments import kept_code, texts
+from txraft.node.deployments.evidence import Evidence
+from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode, OtherExceptions, OtherResults
 from txraft.node.deployments.rules import Replay
 from txraft.node.local_server import LocalServer
-from txraft.node.replicas.confirmation import last_own_digest, unapplied
+from txraft.node.outcomes import Mismatch
+from txraft.node.replicas.confirmation import last_digest, unapplied
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State, Unconfirmed
 from txraft.seams import ISnapshotStore
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.comparisons import Activate, differing_names
 
 _log = Logger()
+
+
+class Concession(Enum):
+    """What a child may overlook, since a stricter one has failed. Health then warns, with this cause."""
+
+    NONE = ""
+    RESULTS = texts.OTHER_RESULTS
+    LIBRARIES = texts.OTHER_LIBRARIES
+    OWN_CODE = texts.MISSING_LIBRARY
+    """The kept code needs a library that is gone. This server's code replays instead, and all evidence must agree."""
 
 
 class Replays:
@@ -42,22 +58,26 @@ class Replays:
     :ivar kept: the copies; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
     :ivar fatal_index: the entry at which the last child has crashed or hung, if all earlier ones are confirmed; else 0.
-    :ivar on_other_libraries: called when a child has replayed entries with other libraries than they had.
+    :ivar on_unsure: called with the cause when a child has replayed entries with a `Concession`.
     """
 
-    def __init__(self, server: LocalServer, state: State, store: ISnapshotStore, snapshots: SnapshotKeeper) -> None:
+    def __init__(
+        self, server: LocalServer, state: State, store: ISnapshotStore, snapshots: SnapshotKeeper, evidence: Evidence
+    ) -> None:
         self.kept: IKeptCode | None = None
         self.problem = ""
         self.fatal_index = 0
-        self.on_other_libraries: Callable[[], None] = lambda: None
+        self.on_unsure: Callable[[str], None] = lambda cause: None
+        self._evidence = evidence
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
-        self._lacks_libraries = False
+        self._concession = Concession.NONE
+        """That of the next child."""
         self._stop_index = 0
         """A child that begins before this entry also ends before it."""
         self._probe: Deferred[Any] | None = None
-        self._probed: tuple[str, str | None] = "", None
-        """The fingerprint of the last probe, and why it has failed. None while it runs."""
+        self._probed: tuple[Activate | None, str | None] = None, None
+        """The code of the last probe, and why it has failed. None while it runs."""
         self._pruned: object = None
 
     @property
@@ -66,20 +86,23 @@ class Replays:
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if state.unconfirmed is not Unconfirmed.SOURCE or self.kept is None:
+        if state.unconfirmed < Unconfirmed.FILES or self.kept is None:
             return Replay.NO
-        return Replay.LACKS_LIBRARIES if self._lacks_libraries else Replay.NO if self.problem else Replay.POSSIBLE
+        if self._concession is not Concession.NONE:
+            return Replay.OTHER_RESULTS if self._concession is Concession.RESULTS else Replay.LACKS_LIBRARIES
+        return Replay.NO if self.problem else Replay.POSSIBLE
 
     @property
     def why_no_copy(self) -> str | None:
         """Why a child can't import the active code. Empty if it can, and None until that is known."""
         active = self._state.sessions.comparisons.code
-        return self._probed[1] if active is not None and active.fingerprint == self._probed[0] else None
+        return self._probed[1] if active is not None and active == self._probed[0] else None
 
     def lacks_libraries_of(self, code: Activate) -> bool:
         """Return whether this host is known to have another version of a library than that code had."""
-        own = self._state.libraries
-        return code.libraries is not UNSET and any(own.get(name, each) != each for name, each in code.libraries.items())
+        state = self._state
+        pairs = (code.libraries or {}, state.libraries), (code.builds or {}, state.builds)
+        return any(name in old and name in own for old, own in pairs for name in differing_names(old, own))
 
     def tick(self, raft: Raft, is_current: bool) -> None:
         """
@@ -90,7 +113,7 @@ class Replays:
         state, active = self._state, self._state.sessions.comparisons.code
         if active is None or not is_current:
             return
-        if state.has_inactive_code and active.fingerprint != self._probed[0]:
+        if state.has_inactive_code and active != self._probed[0]:
             self._begin_probe(active)
         if not state.unconfirmed and self.kept is not None:
             self._prune(raft, self.kept, active)
@@ -99,7 +122,7 @@ class Replays:
         """Cancel the child once the state is confirmed. Its snapshot would keep this server from taking its own."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._lacks_libraries, self._stop_index = "", False, 0
+        self.problem, self._concession, self._stop_index = "", Concession.NONE, 0
 
     def stop(self) -> None:
         """End the children."""
@@ -108,17 +131,15 @@ class Replays:
                 child.cancel()
 
     def _begin_probe(self, code: Activate) -> None:
-        fingerprint = code.fingerprint
-
         def ended(failure: Failure | None) -> None:
-            self._probe, self._probed = None, (fingerprint, failure.getErrorMessage() if failure else "")
+            self._probe, self._probed = None, (code, failure.getErrorMessage() if failure else "")
 
         if self._probe is not None:
             self._probe.cancel()
         if self.kept is None or not self.kept.has(code):
-            self._probed = fingerprint, _no_copy(fingerprint)
+            self._probed = code, _no_copy(code.fingerprint)
             return
-        self._probed = fingerprint, None
+        self._probed = code, None
         self._probe = self.kept.probe(code)
         self._probe.addBoth(ended)
 
@@ -143,37 +164,48 @@ class Replays:
         if self._snapshots.taker.status().way:
             return
         state, snapshot = self._state, next(iter(self._store.kept()), None)
-        first_index, ignores_libraries = self._snapshots.newest_index + 1, self._lacks_libraries
-        self._lacks_libraries, self.fatal_index = False, 0
+        first_index, concession = self._snapshots.newest_index + 1, self._concession
+        self._concession, self.fatal_index = Concession.NONE, 0
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
-        code, *later = self._codes_from(self._first_change(raft, first_index))
+        code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
         if self.kept is None or not self.kept.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
-        ends = [each.first_index - 1 for each in later if each.fingerprint != code.fingerprint]
         last_index = min(ends, default=raft.applied_index)
         if first_index < self._stop_index:
             last_index = min(last_index, self._stop_index - 1)
-        expected = last_own_digest(raft, first_index, last_index)
+        expected = last_digest(raft, first_index, last_index, state.sessions.comparisons.last)
         meta = self._snapshots.describe(last_index)
-        order = kept_code.Replay(code, snapshot, meta, expected, ignores_libraries)
+        order = self._concede(
+            kept_code.Replay(code, snapshot, meta, expected, notes=self._evidence.notes(raft)), concession
+        )
         _log.info(
             "no running server has a confirmed state, so the kept code {code} replays the entries {first} to {last}",
-            code=code.fingerprint,
+            code=order.code.fingerprint,
             first=first_index,
             last=last_index,
         )
         self._child = self.kept.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
-        self._child.addBoth(self._ended, code, order)
+        self._child.addBoth(self._ended, order, concession)
+
+    def _concede(self, order: kept_code.Replay, concession: Concession) -> kept_code.Replay:
+        if concession is Concession.OWN_CODE:
+            own = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
+            return attrs.evolve(order, code=own, is_substitute=True)
+        return attrs.evolve(
+            order,
+            ignores_results=concession is not Concession.NONE,
+            ignores_libraries=concession is Concession.LIBRARIES,
+        )
 
     def _first_change(self, raft: Raft, first_index: int) -> int:
         """
         Return the first entry that may have changed the state. A code that has applied no such entry needs no copy.
         """
         state = self._state
-        if self._codes_from(first_index)[0].fingerprint == state.fingerprint:
+        if self._codes_from(first_index)[0].has_source(state.fingerprint, state.further):
             # This code's timers have left no mark.
             return first_index
         unconfirmed_index = max(first_index, state.unconfirmed_index)
@@ -181,27 +213,60 @@ class Replays:
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return next(calls, unconfirmed_index)
 
-    def _ended(self, outcome: object, code: Activate, order: kept_code.Replay) -> None:
-        self._child, self.problem = None, ""
+    def _ended(self, outcome: object, order: kept_code.Replay, concession: Concession) -> None:
+        self._child, before, self.problem = None, self.problem, ""
         if not isinstance(outcome, Failure):
-            if order.ignores_libraries:
-                self.on_other_libraries()
+            self._evidence.note_proof(min(order.proven_index, order.meta.last_index))
+            if concession is not Concession.NONE:
+                self.on_unsure(concession.value)
         elif not outcome.check(CancelledError):
-            self.problem = outcome.getErrorMessage()
-            own = self._state.libraries.items()
-            self._lacks_libraries = not order.ignores_libraries and not (code.libraries or {}).items() <= own
-            _log.warn("the kept code {code} can't replay the log: {why}", code=code.fingerprint, why=self.problem)
+            why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
+            _log.warn("the kept code {code} can't replay the log: {why}", code=order.code.fingerprint, why=why)
+            if order.is_substitute:
+                # The operator needs to know which library is missing.
+                self.problem = before or why
+                return
+            self.problem, self._concession = why, self._next_concession(order, raised)
+            if raised in (OtherExceptions.__name__, OtherResults.__name__):
+                entries = self._snapshots.newest_index + 1, order.proven_index
+                self._evidence.note_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
                 self._note_failing_entry(outcome.value.index, order)
 
+    def _next_concession(self, failed: kept_code.Replay, raised: str) -> Concession:
+        if raised == OtherResults.__name__:
+            return Concession.RESULTS
+        may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
+        if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
+            return Concession.LIBRARIES
+        has_evidence = failed.proven_index > self._snapshots.newest_index
+        is_gone = may_be_gone and raised == ModuleNotFoundError.__name__
+        return Concession.OWN_CODE if is_gone and has_evidence else Concession.NONE
+
     def _note_failing_entry(self, index: int, order: kept_code.Replay) -> None:
-        if order.expected is not None and index <= order.expected.index:
-            # This server has applied the entry before. So the child differs, and its earlier results may differ, too.
+        if index <= order.proven_index:
+            # A server has applied the entry before. So the child differs, and its earlier results may differ, too.
             return
         if self._state.unconfirmed_index < index:
             self.problem, self._stop_index = "", index
         else:
             self.fatal_index = index
+
+
+def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
+    """
+    Return the first of these codes, and the entry before each activation of other source.
+
+    An activation may only let files begin or stop to count. The one that names more files chooses the copy.
+    """
+    code, *later = codes
+    while later:
+        if code.has_source(later[0].fingerprint, later[0].further or {}):
+            code = later[0]
+        elif not later[0].has_source(code.fingerprint, code.further or {}):
+            break
+        del later[0]
+    return code, [each.first_index - 1 for each in later]
 
 
 def _no_copy(fingerprint: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from twisted.logger import Logger
@@ -94,6 +95,8 @@ class Reporter:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(self._deployments.facts(raft)):
             yield reason
+        if sentence := texts.uncounted(active):
+            yield Reason(reason_codes.HOSTS_DIFFER, sentence, grace_s=math.inf)
         if self._early_write:
             yield Reason(reason_codes.EARLY_WRITE, self._early_write)
 
@@ -129,7 +132,7 @@ class Reporter:
             if active is not None and self._told[0]:
                 self._log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced, self._told = active, ("", now, False)
-        for sentence in (self._early_write, texts.libraries_never_alike(facts)):
+        for sentence in (self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)):
             if sentence and sentence not in self._warned:
                 self._warned.add(sentence)
                 self._log.warn("{sentence}", sentence=sentence)

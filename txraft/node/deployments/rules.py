@@ -9,7 +9,7 @@ entry. An `Activate` entry names that code. Each server is in one `Stage`, and `
 takes no snapshot, so each snapshot has a confirmed state. It keeps applying entries, since its state will often turn
 out to be right. The state becomes confirmed by whichever of these comes first:
 
-1. an equal digest in the log (`txraft.node.replicas.confirmation`)
+1. an equal exact digest in the log (`txraft.node.replicas.confirmation`)
 2. a snapshot from a confirmed leader
 3. a snapshot from a child that has run the kept copy of the active code (`txraft.node.deployments.replays`)
 
@@ -32,13 +32,13 @@ from enum import Enum, auto
 from itertools import combinations
 from typing import NamedTuple
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.node.replicas.confirmation import Result
 from txraft.node.state import Unconfirmed
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
 
 STANDING = b"\xc1"
 """How the payload of a `Report` begins if it is a `Standing`."""
@@ -61,6 +61,10 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
     :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
     :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
+    :ivar further: see `Code`, like `builds`.
+    :ivar unproven: after its start, it has applied the entries above the first index and up to the second one, and had
+        no evidence of their outcomes.
+    :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
     """
 
     fingerprint: str
@@ -75,6 +79,10 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     has_copy: bool = False
     may_replay: bool = False
     lacks_room: bool = False
+    further: dict[str, str] = {}
+    builds: dict[str, str] = {}
+    unproven: tuple[int, int] = (0, 0)
+    has_host_files: bool = False
 
 
 class Replay(Enum):
@@ -86,6 +94,8 @@ class Replay(Enum):
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
     """The kept source could confirm it, but the installed libraries differ from those of the active code."""
+    OTHER_RESULTS = auto()
+    """The kept source could confirm it, but gives other results than the first time."""
 
 
 class Facts(Struct, frozen=True, kw_only=True):
@@ -98,13 +108,13 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar others: the standings of the other members that are up.
     :ivar unheard: the members that are up, but have sent no standing. A follower only knows that of its leader.
     :ivar active: the active code; None if there is none yet.
-    :ivar level: the highest of the levels 4 and 5 that all members have; else 0. Only a leader needs it.
+    :ivar level: the highest of the levels 4 to 6 that all members have; else 0. Only a leader needs it.
     :ivar served_index: see `Standing`.
     :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
     :ivar is_paused: it applies nothing, since its state is being compared or saved.
     :ivar is_handing_over: it is stopping, and is the last voter with the active code.
     :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
-    :ivar has_waited: it has had a leader for `LIBRARY_WAIT_S`, and no voter has served meanwhile.
+    :ivar has_waited: it has had a leader for `wait_s`, and no voter has served meanwhile.
     """
 
     server_id: str
@@ -119,6 +129,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     level: int = 0
     fingerprint: str
     libraries: dict[str, str] = {}
+    further: dict[str, str] = {}
+    builds: dict[str, str] = {}
     has_inactive_code: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
@@ -223,6 +235,14 @@ def stage_of(facts: Facts) -> Stage:
 LIBRARY_WAIT_S = 300.0
 """How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
 
+RESULTS_WAIT_S = 15.0
+"""The same if a child gives other results. It is short, since a result may differ harmlessly, such as a time."""
+
+
+def wait_s(replay: Replay) -> float:
+    """Return how long to wait for a voter that is down, before the cluster goes on with a warning."""
+    return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS else LIBRARY_WAIT_S
+
 
 class Excuse(Enum):
     """Why an unconfirmed state may become the cluster's. Only `UNSERVED` is sure to keep all acknowledged results."""
@@ -230,7 +250,7 @@ class Excuse(Enum):
     UNSERVED = auto()
     """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
-    """The source is unchanged. But libraries differ, or a replay has given another digest. Health then warns."""
+    """The fingerprint is unchanged. But libraries or further files differ, or a replay does. Health then warns."""
     ACCEPTED = auto()
     """All else has failed, and the operator has set `accept_changed_code`."""
 
@@ -249,8 +269,7 @@ def excuse_of(facts: Facts) -> Excuse | None:
         return Excuse.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    cause = facts.unconfirmed
-    if cause is Unconfirmed.DIGEST or (cause is Unconfirmed.LIBRARIES and _may_drop_libraries(facts)):
+    if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _may_drop_libraries(facts)):
         return Excuse.SAME_SOURCE
     return Excuse.ACCEPTED if may_activate and facts.may_accept else None
 
@@ -264,13 +283,20 @@ def _is_unserved(facts: Facts) -> bool:
     return facts.unconfirmed_index > max(served)
 
 
+def lacks_libraries(facts: Facts) -> bool:
+    """Return whether this unconfirmed server would go on, if it didn't hope for a voter with the active libraries."""
+    if facts.unconfirmed is Unconfirmed.FILES and facts.active is not None:
+        return not facts.active.has_libraries(facts.libraries, facts.builds)
+    return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
+
+
 def _may_drop_libraries(facts: Facts) -> bool:
     return facts.are_all_up or facts.has_waited
 
 
 def may_replay(facts: Facts) -> bool:
     """Return whether a child of this server may yet confirm its state."""
-    if facts.replay is Replay.LACKS_LIBRARIES:
+    if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return _may_drop_libraries(facts) and not has_better
     return facts.replay is not Replay.NO
@@ -278,15 +304,43 @@ def may_replay(facts: Facts) -> bool:
 
 def is_replay_expected(facts: Facts) -> bool:
     """Return whether a child of any voter may yet confirm a state."""
-    return may_replay(facts) or any(each.may_replay for each in facts.voters.values())
+    is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
+    return is_possible or any(each.may_replay for each in facts.voters.values())
 
 
 def is_replay_due(facts: Facts) -> bool:
     """Return whether to start a child now. Each voter with a copy runs its own, so that none waits for a transfer."""
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
-    has_source = any(each.is_confirmed and not each.lacks_room for each in facts.voters.values())
-    return not has_source and excuse_of(facts) is None and facts.membership.is_voter(facts.server_id)
+    return not _has_witness(facts) and excuse_of(facts) is None and facts.membership.is_voter(facts.server_id)
+
+
+def _has_witness(facts: Facts) -> bool:
+    return any(each.is_confirmed and not each.lacks_room for each in facts.voters.values())
+
+
+def settles_for_equal(facts: Facts) -> bool:
+    """Return whether a digest that was only `==` confirms this server's state, since nobody can make an exact one."""
+    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or _has_witness(facts):
+        return False
+    has_child = facts.replay in (Replay.POSSIBLE, Replay.RUNNING) or any(
+        each.may_replay for each in facts.voters.values()
+    )
+    return not has_child and facts.membership.is_voter(facts.server_id)
+
+
+def is_vouched_for(facts: Facts, index: int) -> bool | None:
+    """
+    Return whether another server knows that the cluster's state is right at this entry. None: that is still open.
+
+    Ask this if a replay of the entry has differed. When all servers crash, only the leader may have noted the last
+    outcomes. The others then confirm its state, although their replay is as wrong as the leader's.
+    """
+    ranges = [each.unproven for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or (len(facts.membership.members) > 1 and not ranges):
+        return None
+    # A single server was confirmed by a later digest of its own.
+    return not ranges or any(not first < index <= last for first, last in ranges)
 
 
 # -- whose code
@@ -294,38 +348,53 @@ def is_replay_due(facts: Facts) -> bool:
 
 def is_active(active: Activate | None, standing: Standing) -> bool:
     """Return whether a server has the active code."""
-    return active is not None and active.is_of(standing.fingerprint, standing.libraries)
+    return (
+        active is not None
+        and active.has_source(standing.fingerprint, standing.further)
+        and active.has_libraries(standing.libraries, standing.builds)
+    )
 
 
 def is_alike(facts: Facts, standing: Standing) -> bool:
     """Return whether another server has this server's code."""
-    return standing.fingerprint == facts.fingerprint and (
-        not _counts_libraries(facts) or standing.libraries == facts.libraries
-    )
+    return _code_of(facts.active, standing) == _code_of(facts.active, facts)
 
 
 def _counts_libraries(facts: Facts) -> bool:
     return facts.active is not None and facts.active.libraries is not UNSET
 
 
-def _code_of(facts: Facts, fingerprint: str, libraries: Mapping[str, str] | None) -> tuple[str, object]:
-    return fingerprint, sorted((libraries or {}).items()) if _counts_libraries(facts) else None
+def _code_of(active: Activate | None, server: Standing | Facts) -> tuple[object, ...]:
+    """Return what counts of a server's code: its fingerprint, its libraries, its further files and its builds."""
+    if active is None:
+        return (server.fingerprint,)
+    libraries = None if active.libraries is UNSET else server.libraries
+    return (
+        server.fingerprint,
+        libraries,
+        _changes(active.further, server.further),
+        _changes(active.builds, server.builds),
+    )
+
+
+def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
+    return {name: found.get(name) for name in differing_names(recorded, found)}
 
 
 def majority(facts: Facts) -> list[str]:
     """Return the voters whose code may become active; empty if no code may."""
-    codes = {name: _code_of(facts, each.fingerprint, each.libraries) for name, each in facts.staying.items()}
+    codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
     if not facts.is_leaving:
-        codes[facts.server_id] = _code_of(facts, facts.fingerprint, facts.libraries)
+        codes[facts.server_id] = _code_of(facts.active, facts)
     if found := _quorum_among(facts.membership, codes):
         return found
-    # No majority has the same libraries: an unattended update may have given each host other ones. If no voter has the
-    # active code either, compare only the source.
-    is_active_here = not facts.has_inactive_code or any(
-        is_active(facts.active, each) for each in facts.staying.values()
-    )
-    if is_active_here or not _may_drop_libraries(facts):
+    if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
         return []
+    # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
+    found = _quorum_among(facts.membership, {name: code[:2] for name, code in codes.items()})
+    if found or not _may_drop_libraries(facts):
+        return found
+    # An unattended update may have given each host other libraries.
     return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
 
 
@@ -347,7 +416,7 @@ class Step(Enum):
 
     NOTHING = auto()
     PROTECT = auto()
-    """Record the serving code as active: for the first time, or again with versions and libraries after an upgrade."""
+    """Record the serving code as active: for the first time, or again because more or less of it counts now."""
     ACTIVATE = auto()
     """Activate its code for the entries that follow."""
     CLAIM = auto()
@@ -386,7 +455,9 @@ def _may_protect(facts: Facts) -> bool:
         return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
     if facts.active.versions is UNSET:
         return facts.level >= 5 and has_majority(facts)
-    return facts.active.libraries is UNSET and records_libraries(facts)
+    if facts.active.libraries is UNSET and records_libraries(facts):
+        return True
+    return hashes_to_record(facts) != (facts.active.further, facts.active.builds)
 
 
 def records_libraries(facts: Facts) -> bool:
@@ -396,6 +467,66 @@ def records_libraries(facts: Facts) -> bool:
     others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
     own = facts.fingerprint, facts.libraries
     return facts.level >= 5 and all(each and (each.fingerprint, each.libraries) == own for each in others)
+
+
+Hashes = dict[str, str] | UnsetType
+
+
+def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
+    """
+    Return `further` and `builds` for this leader's next `Activate`.
+
+    Some files belong to a host, and would keep all servers but one on standby. So a name begins to count when all
+    members have the same hash. It stops counting if a server that is to serve has another one.
+    """
+    further, builds = (facts.active.further, facts.active.builds) if facts.active else (UNSET, UNSET)
+    # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
+    chosen = majority(facts) if facts.has_inactive_code else ()
+    servers = [
+        each
+        for name, each in facts.others.items()
+        if each.fingerprint == facts.fingerprint
+        if name in chosen or is_alike(facts, each) or (each.has_host_files and not facts.has_inactive_code)
+    ]
+    are_all = len(servers) == len({*facts.membership.members} - {facts.server_id})
+    if further is UNSET and not (are_all and facts.level >= 6 and all(each.builds for each in servers)):
+        return UNSET, UNSET
+    return (
+        _common(facts.further, [each.further for each in servers], {} if are_all else further),
+        _common(facts.builds, [each.builds for each in servers], {} if are_all else builds),
+    )
+
+
+def _common(own: dict[str, str], others: list[dict[str, str]], before: Hashes) -> dict[str, str]:
+    odd = [name for each in others for name in differing_names(own, each)] + uncounted(before)
+    return own | dict.fromkeys(sorted(odd), UNCOUNTED)
+
+
+def uncounted(recorded: Hashes) -> list[str]:
+    """Return the names that don't count as code."""
+    return [name for name, value in (recorded or {}).items() if value == UNCOUNTED]
+
+
+HOST_FILES_S = 600.0
+"""A file that still differs after this time is no part of a rollout."""
+
+
+def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
+    """
+    Return whether the files and builds in which this standby differs should stop counting.
+
+    :param is_joining: it has started empty, and has never had the active code.
+    :param equal_s: for how long it has been on standby without computing another state. A file that changes the state
+        must go on counting, or this server would give its clients other results.
+    """
+    active = facts.active
+    if active is None or not (facts.has_inactive_code and facts.is_current and is_served(facts)):
+        return False
+    if active.fingerprint != facts.fingerprint or active.libraries not in (UNSET, facts.libraries):
+        return False
+    # If another member has the same files, a new member is part of a rollout.
+    is_alone = not any(is_alike(facts, each) for each in facts.others.values())
+    return (is_joining and is_alone) or equal_s >= HOST_FILES_S
 
 
 class Help(NamedTuple):
@@ -519,8 +650,7 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
 def _can_serve(membership: Membership, active: Activate, up: Mapping[str, Standing]) -> bool:
     if any(each.serves for each in up.values()):
         return True
-    libraries = active.libraries is not UNSET
-    codes = {name: (each.fingerprint, libraries and each.libraries) for name, each in up.items()}
+    codes = {name: _code_of(active, each)[:2] for name, each in up.items()}
     has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
     return bool(has_code) and any(each.has_copy for each in up.values())
 

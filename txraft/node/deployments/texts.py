@@ -10,9 +10,10 @@ from msgspec import UNSET
 from txraft import reason_codes
 from txraft.node.deployments import rules
 from txraft.node.deployments.rules import Facts, Replay
+from txraft.node.outcomes import Mismatch
 from txraft.node.reason import Reason
 from txraft.node.state import Unconfirmed
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.comparisons import Activate, differing_names
 from txraft.user_code.fingerprint import Code
 
 USUAL_ROLLOUT_S = 600.0
@@ -34,7 +35,21 @@ LAST_CONFIRMED_STATE = (
     "back. Keep its data, and start it with the old code or the new one"
 )
 
-OTHER_LIBRARIES = "No server had the active versions of the libraries, so this one has replayed commands with its own."
+OTHER_LIBRARIES = (
+    "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
+)
+OTHER_FILES = "The files that the code reads have changed, and no server could replay the commands with the old ones."
+OTHER_RESULTS = (
+    "The copy of the old code has given other results than the first time. A command may read the environment, a file "
+    "or a clock."
+)
+MISSING_LIBRARY = (
+    "The old code needs a library that isn't installed, so the new code has replayed its commands. Their results were "
+    "the same, as far as this server can tell."
+)
+
+CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES}
+"""Causes for `changed_past`, by why the state was unconfirmed."""
 
 
 class Found(NamedTuple):
@@ -80,7 +95,7 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
         return None
     if rules.is_replay_expected(facts) or rules.excuse_of(facts):
         return None
-    if facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES:
+    if rules.lacks_libraries(facts):
         return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
     return Reason(
         reason_codes.PAST_UNCONFIRMED, _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip(".")
@@ -93,8 +108,22 @@ def changes(own: Code | None, active: Activate) -> str:
     names = [name for name, digest in own.modules.items() if digest not in known] if own else []
     if own is not None and active.libraries is not UNSET:
         names += _other_libraries(own.libraries, active.libraries)
+    if own is not None:
+        names += [*differing_names(active.further, own.further), *_other_builds(own, active)]
+    return f" (in {_some(names)})" if names else ""
+
+
+def _some(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-    return f" (in {', '.join(names[:_MAX_NAMES])}{more})" if names else ""
+    return f"{', '.join(names[:_MAX_NAMES])}{more}"
+
+
+def _other_builds(own: Code, active: Activate) -> Iterator[str]:
+    for name in differing_names(active.builds, own.builds):
+        if name == "Python":
+            yield f"Python {own.builds.get(name)} instead of {(active.builds or {}).get(name)}"
+        elif active.libraries is UNSET or active.libraries.get(name) == own.libraries.get(name):
+            yield f"the files of {name}"
 
 
 def _other_libraries(own: Mapping[str, str], others: Mapping[str, str]) -> Iterator[str]:
@@ -187,15 +216,15 @@ def _refusal(facts: Facts, found: Found) -> str:
 
 
 def _other_state(parts: Sequence[str]) -> str:
-    where = f", in {', '.join(parts)}" if parts else ""
-    return f"This server's replay of its log has given another state than before its restart{where}."
+    if not parts:
+        return "This server's replay of its log has given other results than before its restart."
+    return f"This server's replay of its log has given another state than before its restart, in {', '.join(parts)}."
 
 
-def other_digest(parts: Sequence[str]) -> str:
+def other_replay(parts: Sequence[str], mismatch: Mismatch | None) -> str:
     """Return a cause for `changed_past`."""
-    return (
-        f"{_other_state(parts)} A command may read the environment, a file or a clock. No other server had the state."
-    )
+    found = f"In this server's replay of its log, {mismatch}." if mismatch and not parts else _other_state(parts)
+    return f"{found} A command may read the environment, a file or a clock. No other server had the state."
 
 
 def changed_past(cause: str) -> str:
@@ -216,6 +245,16 @@ def never_alike(server_ids: Sequence[str]) -> str:
     return (
         f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
         f"nothing keeps a deployment from changing acknowledged results. {_PAGE}"
+    )
+
+
+def uncounted(active: Activate | None) -> str:
+    """Return a warning if files or builds don't count as code; else empty."""
+    if active is None or not (names := rules.uncounted(active.further) + rules.uncounted(active.builds)):
+        return ""
+    return (
+        f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "
+        f"that, give all servers the same, and restart them. {_PAGE}"
     )
 
 

@@ -80,6 +80,7 @@ class Replicas:
 
     :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
     :ivar witnesses: returns the other members that are up, and have a confirmed state.
+    :ivar is_rolling: returns whether a server may need an exact digest to be confirmed.
     :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
 
@@ -106,6 +107,7 @@ class Replicas:
         self._snapshots = snapshots
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
+        self.is_rolling: Callable[[Raft], bool] = lambda raft: False
         self.on_compared: Callable[[Raft], None] = lambda raft: None
         self._confirming: Confirmation | None = None
         self._has_checked_at_once = False
@@ -231,8 +233,10 @@ class Replicas:
         if not state.unconfirmed:
             return
         self.confirmation = attrs.evolve(found, is_live=begun.is_live)
+        if found.is_equal:
+            state.note_equal(raft.applied_index)
         if found.result is Result.EQUAL:
-            state.confirm()
+            state.confirm(raft.applied_index)
             self.on_compared(raft)
             if self._snapshots.is_due:
                 self._snapshots.take().addErrback(lambda _: None)
@@ -262,14 +266,18 @@ class Replicas:
             new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
         self._digested_index = index
         report = self._new_report(index, method=str(self.digester.machine.digest_method))
-        self._digesting = self.digester.digest(new_bytes)
+        self._digesting = self.digester.digest(new_bytes, self.is_rolling(raft))
         self._digesting.addBoth(self._digested, report)
 
     def _digested(self, outcome: Digest | Failure, report: Report) -> None:
         self._digesting, self._look_at = None, 0.0
         if isinstance(outcome, Digest):
             self._report = msgspec.structs.replace(
-                report, digests=outcome.parts, cost_ms=outcome.cost_ms, is_partial=outcome.is_partial or msgspec.UNSET
+                report,
+                digests=outcome.parts,
+                cost_ms=outcome.cost_ms,
+                is_partial=outcome.is_partial or msgspec.UNSET,
+                exact=outcome.exact or msgspec.UNSET,
             )
         elif not outcome.check(CancelledError):
             problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
@@ -457,9 +465,9 @@ class Replicas:
         own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
         self._state.unchecked_index = own.index if own is not None else 0
 
-    def keep_state(self) -> None:
+    def keep_state(self, raft: Raft) -> None:
         """Count this server's unconfirmed state as confirmed, and have it compared again."""
-        self._state.confirm()
+        self._state.confirm(raft.applied_index)
         self.restored()
 
     def share(self, wanted: Mapping[str, int]) -> None:

@@ -4,6 +4,9 @@ Confirms a state that changed code has made, by comparing its digest with that o
 The unconfirmed server pauses at a check, digests its state, and looks ahead in its log for the reports on that check.
 It serves no clients anyway, so the pause delays none. A server reports a digest only for a confirmed state. So each
 digest in a log can confirm another server, even years later.
+
+The regular digest compares like `==`. But a command can also see the order of a dict, for example. So during a rollout,
+reports have a second, *exact* digest, which must be equal, too.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import attrs
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.comparisons import Activate, Check, Entry, Findings, Report, decode, differing_parts
+from txraft.user_code.fingerprint import Code
 
 NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
@@ -28,11 +32,11 @@ class Result(Enum):
     EQUAL = "equal"
     DIFFERS = "differs"
     INCOMPARABLE = "incomparable"
-    """The digests have different methods, or this server's machine has none. Or they are equal, but partial."""
+    """The digests have different methods, or this server's machine has none. Or they are equal only in part."""
     FAILED = "failed"
     """This server's digest has failed, or those of the others. The next one may work."""
     NO_WITNESS = "no witness"
-    """No server with a confirmed state has reported."""
+    """No server with a confirmed state has reported, or none with an exact digest."""
 
 
 @attrs.frozen
@@ -42,12 +46,14 @@ class Confirmation:
 
     :ivar parts: the parts of the state that differ.
     :ivar is_live: whether the server had caught up with the cluster then, and didn't replay an old check.
+    :ivar is_equal: whether the state is `==` to a confirmed one. Only `Result.EQUAL` says that it is exactly the same.
     """
 
     index: int = 0
     result: Result = Result.NO_WITNESS
     parts: tuple[str, ...] = ()
     is_live: bool = False
+    is_equal: bool = False
 
 
 def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
@@ -81,12 +87,17 @@ def confirm(
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
-    if any(map(own.says_same, comparable)):
-        is_whole = not any(each.is_partial is True for each in (own, *comparable))
-        return Confirmation(own.index, Result.EQUAL if is_whole else Result.INCOMPARABLE)
+    exact = [each.exact for each in comparable if own.says_same(each) and each.exact]
+    if is_equal := any(map(own.says_same, comparable)):
+        if any(each.is_partial is True for each in (own, *comparable)):
+            return Confirmation(own.index, Result.INCOMPARABLE)
+        if not own.exact or own.exact in exact:
+            return Confirmation(own.index, Result.EQUAL, is_equal=True)
     awaited = {*witnesses} & {*findings.current.check.members} - {each.server_id for each in reports}
     if awaited and may_wait and not any(isinstance(each, Check) for each in later):
         return None
+    if is_equal:
+        return Confirmation(own.index, Result.INCOMPARABLE if exact else Result.NO_WITNESS, is_equal=True)
     if comparable:
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
     if any(not each.problem for each in reports):
@@ -95,17 +106,31 @@ def confirm(
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_WITNESS)
 
 
-def awaits_other_code(raft: Raft, fingerprint: str, changed_index: int) -> bool:
+def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
     """Return whether an entry that is yet to be applied will show that other code was active at `changed_index`."""
     activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
-    return any(each.first_index <= changed_index and each.fingerprint != fingerprint for each in activations)
+    covering = (each for each in activations if each.first_index <= changed_index)
+    return not all(each.has_source(code.fingerprint, code.further) for each in covering)
 
 
 def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
     """Return this server's last report with a digest, on a check between these entries, both included."""
+    own = [each for each in _digests(raft, first_index, last_index) if each.server_id == raft.server_id]
+    return own[-1] if own else None
+
+
+def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:
+    """Like `last_own_digest`, for any server that isn't quarantined. If they differ, the most common digest counts."""
+    reports = _digests(raft, first_index, last_index)
+    reports = [each for each in reports if not (findings and findings.is_quarantined(each.server_id))]
+    index = max((each.index for each in reports), default=0)
+    last = {each.server_id: each for each in reports if each.index == index}.values()
+    return max(last, key=lambda each: (sum(map(each.says_same, last)), each.server_id == raft.server_id), default=None)
+
+
+def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
     reports = (entry for _, entry in _checks_from(raft, first_index) if isinstance(entry, Report))
-    own = [each for each in reports if each.server_id == raft.server_id and first_index <= each.index <= last_index]
-    return next((each for each in reversed(own) if not each.problem), None)
+    return [each for each in reports if first_index <= each.index <= last_index and not each.problem]
 
 
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:

@@ -37,11 +37,12 @@ _MAX_NAME_CHARACTERS = 80
 
 
 class Digest(msgspec.Struct, frozen=True):
-    """A hash of each part of the state by name, and the processor time for that. See `Report` for `is_partial`."""
+    """A hash of each part of the state by name, and the processor time for that. `Report` explains the rest."""
 
     parts: dict[str, bytes]
     cost_ms: int
     is_partial: bool = False
+    exact: bytes = b""
 
 
 class _TooLarge(BaseException):
@@ -63,17 +64,18 @@ class Digester:
         self._forker = forker
         self._cost_ms = 0
 
-    def digest(self, new_bytes: int) -> Deferred[Digest]:
+    def digest(self, new_bytes: int, is_exact: bool = False) -> Deferred[Digest]:
         """
         Digest the state as it is now. Cancel the Deferred if the result is no longer needed.
 
         Fails with `ChildFailed`, or with the exception of the machine.
 
         :param new_bytes: see `INLINE_BYTES`.
+        :param is_exact: whether to compute `Digest.exact`, too.
         """
         if self._forker is None or (self._cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
             try:
-                return succeed(self._note(self._compute(self._limit())))
+                return succeed(self._note(self._compute(self._limit(), is_exact)))
             except _TooLarge:
                 pass
             except Exception as error:
@@ -81,17 +83,17 @@ class Digester:
         if self._forker is None:
             return fail(ChildFailed("the state is large, and this server can't fork"))
         began = self.cpu_s()
-        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self.compute(alive)))
+        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self.compute(alive, is_exact)))
         fork_ms = int((self.cpu_s() - began) * 1000)
         return done.addCallback(self._from_child, fork_ms)
 
-    def compute(self, alive: Callable[[], None]) -> Digest:
+    def compute(self, alive: Callable[[], None], is_exact: bool = False) -> Digest:
         """Digest the state in one go, and call `alive` now and then. This is a job for a child."""
-        return self._compute(_every(INLINE_VALUES, alive))
+        return self._compute(_every(INLINE_VALUES, alive), is_exact)
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
         digest = self._note(msgspec.msgpack.decode(data or b"", type=Digest))
-        return Digest(digest.parts, digest.cost_ms + fork_ms, digest.is_partial)
+        return Digest(digest.parts, digest.cost_ms + fork_ms, digest.is_partial, digest.exact)
 
     def _note(self, digest: Digest) -> Digest:
         self._cost_ms = digest.cost_ms
@@ -103,7 +105,7 @@ class Digester:
 
         return _every(INLINE_VALUES, give_up)
 
-    def _compute(self, progress: Callable[[int], None]) -> Digest:
+    def _compute(self, progress: Callable[[int], None], is_exact: bool) -> Digest:
         began = self.cpu_s()
         parts = sorted(self._state.run(self.machine.digest, progress).items())
         if (keys := self._state.sessions.idempotency).is_used:
@@ -113,7 +115,9 @@ class Digester:
             shown = name[:_MAX_NAME_CHARACTERS] if number < MAX_PARTS else "other parts"
             hashes.setdefault(shown, hashlib.blake2b(digest_size=16)).update(hashlib.blake2b(data).digest())
         digests, additions = {name: each.digest() for name, each in hashes.items()}, self._state.extras.txraft_additions
-        return Digest(digests, int((self.cpu_s() - began) * 1000), additions is not None and additions.fills_fields)
+        exact = self._state.run(self._state.extras.exact_digest, progress) if is_exact else b""
+        is_partial = additions is not None and additions.fills_fields
+        return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:

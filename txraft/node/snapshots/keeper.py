@@ -101,6 +101,7 @@ class SnapshotKeeper:
     :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `carry_out` in each flush. Before, once a tick is
         enough.
     :ivar is_rebuilding: returns whether this server waits for a snapshot that replaces its state.
+    :ivar before_taking: called when the present state is about to become a snapshot.
     :ivar on_restored: called when a snapshot has become the state.
     """
 
@@ -116,6 +117,7 @@ class SnapshotKeeper:
         self._server, self._clock, self._state = server, server.clock, state
         self._log_store, self._on_log_replaced = log_store, on_log_replaced
         self.is_rebuilding: Callable[[], bool] = lambda: False
+        self.before_taking: Callable[[SnapshotMeta], None] = lambda meta: None
         self.on_restored: Callable[[], None] = lambda: None
         self._store: ISnapshotStore = log_store.snapshots
         store, clock = self._store, server.clock
@@ -239,7 +241,9 @@ class SnapshotKeeper:
 
     def _describe(self) -> SnapshotMeta:
         self.require_confirmed()
-        return self.describe()
+        meta = self.describe()
+        self.before_taking(meta)
+        return meta
 
     def require_confirmed(self) -> None:
         """:raises SnapshotRefused: this server's state must not get into a snapshot."""
@@ -248,10 +252,10 @@ class SnapshotKeeper:
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         raft, state = self._server.raft, self._state
         assert raft is not None
-        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.fingerprint, state.changed_index)):
+        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
-        if state.unchecked_index:
-            raise SnapshotRefused("this server has yet to compare its replay with its earlier digest")
+        if state.unchecked_index or state.outcomes.stops:
+            raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
 
     def describe(self, index: int = 0) -> SnapshotMeta:
         """Return the metadata for a snapshot of the present state, or for one that ends at an earlier `index`."""

@@ -1,0 +1,225 @@
+"""A replay that differs is noticed in a simulated cluster, although no fingerprint shows its cause."""
+
+import msgspec
+import pytest
+
+from tests.support.simulated_deployments import World, show_code
+from tests.support.tills import priced, reordered
+from txraft.errors import SnapshotRefused
+from txraft.node.deployments import rules
+from txraft.node.deployments.evidence import OWN
+from txraft.node.outcomes import MAX_MARKS, decode
+from txraft.testing.world import server as simulated
+
+RAISES, OTHER_RESULT = {"limit": "10"}, {"price": "2"}
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def shop(size=3, **settings):
+    """Only a rollout causes checks, so no digest covers the last sales."""
+    return World(size=size, code=priced, **{"check_percent": 0} | settings).with_other_hosts()
+
+
+def crash(world, names, code=None, environment=None):
+    world.kill(*names)
+    for name in names:
+        world.environment[name] = environment or {}
+        world.start(name, code)
+
+
+def midway(environment=None, **settings):
+    world = shop(**settings)
+    world.sell(1)
+    for name in ("s1", "s2"):
+        world.environment[name] = environment or {}
+        world.deploy(name, reordered)
+    return world
+
+
+def order_of_receipts(world):
+    return {tuple(world.cluster.servers[name].machine.machine.receipts) for name in world.up()}
+
+
+# -- a crash
+
+
+@pytest.mark.parametrize(("environment", "words"), [(RAISES, "other calls raise"), (OTHER_RESULT, "other results")])
+@pytest.mark.parametrize("before", ["nothing", "snapshot", "digest"])
+def test_unchanged_code_warns_if_the_last_call_replays_differently(environment, words, before):
+    world = shop(1, check_percent=5 * (before == "digest"))
+    world.sell(0)
+    if before == "snapshot":
+        world.node("s1").take_snapshot()
+    world.run(3)
+    world.sell(20)
+    crash(world, ["s1"], environment=environment)
+    world.sell(0)
+    assert words in world.alarms()[0]
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_crashes_under_load_raise_no_alarm(size):
+    world = shop(size, check_percent=5)
+    world.keep_selling([1, 20], pause_s=0.2)
+    for _ in range(4):
+        world.node(world.rng.choice(world.ids)).take_snapshot().addErrback(lambda _: None)
+        world.run(world.rng.uniform(0, 2.5))
+        crash(world, world.ids)
+        world.goes_on()
+        assert not world.alarms()
+    world.check(priced)
+
+
+def test_a_server_whose_replay_differs_takes_the_others_state_without_an_alarm():
+    world = shop()
+    world.sell(20, "s1")
+    crash(world, ["s1"], environment=RAISES)
+    world.check(priced)
+    assert not world.alarms()
+
+
+def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():
+    world = shop()
+    world.sell(1)
+    world.run(0.5)
+    leader = world.cluster.elect().raft.server_id
+    behind = {name: {**world.notes[name].slots} for name in world.ids if name != leader}
+    world.sell(20, leader)
+    for name, slots in behind.items():
+        world.notes[name].slots = slots
+    crash(world, world.ids, environment=RAISES)
+    world.wait(world.alarms, 10)
+
+
+def test_changed_code_refuses_if_other_calls_raise_and_the_evidence_outlives_that():
+    world = shop(1)
+    world.sell(20)
+    for _ in range(2):
+        crash(world, ["s1"], reordered, RAISES)
+        world.wait(lambda: world.node("s1").failure, 5)
+        assert "other calls raise" in str(world.node("s1").failure)
+    crash(world, ["s1"], reordered)
+    assert world.sell(0) == 20 and not world.alarms()
+
+
+def test_changed_code_warns_if_only_results_differ():
+    world = shop(1)
+    world.sell(20)
+    crash(world, ["s1"], reordered, OTHER_RESULT)
+    assert world.sell(0) == 40 and "other results" in world.alarms()[0]
+
+
+def test_a_server_keeps_its_note_and_takes_no_snapshot_until_it_has_compared():
+    world = shop()
+    world.sell(20, "s1")
+    world.kill(*world.ids)
+    note = world.notes["s1"].read(OWN)
+    world.start("s1")
+    world.run(1)
+    with pytest.raises(SnapshotRefused, match="yet to compare"):
+        world.node("s1").snapshots.require_confirmed()
+    assert world.notes["s1"].read(OWN) == note
+
+
+@pytest.mark.parametrize("change", [{"cluster_id": "other"}, {"term": 99}, {"index": 9999}, None])
+def test_a_note_about_another_log_is_no_evidence(change):
+    world = shop(1)
+    world.sell(20)
+    note = decode(world.notes["s1"].read(OWN))
+    note.marks[note.index] = 1, 1
+    wrong = msgspec.msgpack.encode(msgspec.structs.replace(note, **change)) if change else b"\x95\x01"
+    world.notes["s1"].write(OWN, wrong)
+    crash(world, ["s1"])
+    assert world.sell(0) == 20 and not world.alarms()
+
+
+def test_a_note_stays_small_without_digests():
+    world = shop(1)
+    for _ in range(MAX_MARKS + 4):
+        world.node("s1").take_snapshot()
+        world.run(0.2)
+        world.sell(20)
+    assert len(decode(world.notes["s1"].read(OWN)).marks) == MAX_MARKS + 1
+    crash(world, ["s1"], environment=RAISES)
+    world.wait(world.alarms, 5)
+
+
+# -- a rollout
+
+
+@pytest.mark.parametrize("environment", [RAISES, OTHER_RESULT])
+def test_standbys_whose_copy_replays_differently_wait_for_the_paused_old_server(environment):
+    world = midway(environment)
+    assert world.sell(20) == 21
+    world.cluster.pause("s3")
+    assert not world.cluster.run_until(lambda: world.serves("s1") or world.serves("s2"), 8)
+    world.cluster.resume("s3")
+    world.deploy("s3", reordered)
+    assert world.sell(0) == 21 and not world.alarms()
+
+
+def test_a_standby_keeps_the_old_servers_note_through_its_own_restart():
+    world = midway(RAISES)
+    world.sell(20)
+    world.run(0.1)
+    world.kill("s3")
+    crash(world, ["s1", "s2"], environment=RAISES)
+    world.wait(lambda: "past_unconfirmed" in world.reasons("s1"), 5)
+
+
+def test_other_results_cost_only_a_short_wait(monkeypatch):
+    monkeypatch.setattr(rules, "RESULTS_WAIT_S", 2)
+    world = midway(OTHER_RESULT)
+    world.sell(20)
+    world.run(0.1)
+    world.kill("s3")
+    assert world.sell(0) == 41 and world.alarms()
+
+
+def test_a_child_compares_with_the_digest_of_another_server():
+    world = midway(OTHER_RESULT, check_percent=5)
+    world.sell(20)
+    world.run(4)
+    world.kill("s3")
+    world.wait(lambda: "past_unconfirmed" in world.reasons("s1"), 5)
+    assert "another state" in world.reasons("s1")["past_unconfirmed"].sentence
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_the_order_of_a_dict_survives_the_switch(end):
+    world = midway(check_percent=5)
+    world.sell(1)
+    world.run(4)
+    assert world.is_ready("s1")
+    getattr(world, end)("s3")
+    world.wait(lambda: world.all_serve(reordered))
+    assert order_of_receipts(world) == {(0, 1)}
+
+
+@pytest.mark.parametrize(("has_copies", "order"), [(True, (0, 1)), (False, (1, 0))])
+def test_an_equal_state_counts_only_if_nobody_can_make_the_exact_one(has_copies, order):
+    world = shop(1, has_copies=has_copies, check_percent=5)
+    world.sell(1)
+    world.sell(1)
+    world.run(3)
+    crash(world, ["s1"], reordered)
+    world.wait(lambda: world.all_serve(reordered))
+    assert order_of_receipts(world) == {order} and not world.alarms()
+
+
+@pytest.mark.parametrize("environment", [{}, OTHER_RESULT])
+def test_new_code_replaces_a_copy_that_lacks_its_library_only_if_the_evidence_agrees(environment):
+    world = shop(1)
+    world.sell(20)
+    world.libraries["s1"], world.kept["s1"].lacks_library = {}, priced
+    crash(world, ["s1"], reordered, environment)
+    if environment:
+        world.wait(lambda: world.node("s1").failure, 5)
+        assert "No module named 'rates'" in str(world.node("s1").failure)
+    else:
+        assert world.sell(0) == 20 and "isn't installed" in world.alarms()[0]

@@ -1,0 +1,129 @@
+"""
+Compares the outcomes of replayed calls with those that the calls had the first time. It does no I/O.
+
+A digest proves a replay only up to the last check. For the calls after it, a typed machine keeps two running sums: of
+which calls raised which class, and of the results (`MachineExtras.outcomes`). A *mark* is a reading of the sums after
+an entry. Each process counts from zero, so only the difference of two marks can be compared.
+
+A server sets a mark at each check, activation and snapshot. Its `Note` has the marks since its last digest. A replay
+pauses at each of them. For example, with marks after the entries 40 and 57, the sums must grow by the same amounts in
+the entries 41 to 57.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+Sums = tuple[int, int]
+
+MAX_MARKS = 16
+"""Without digests, a note would grow with each snapshot."""
+
+_MASK = 2**64 - 1
+
+
+class Note(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """
+    What a confirmed server has computed, up to the entry at `index`. It is stored and sent as a msgpack array.
+
+    :ivar term: of that entry. With `cluster_id`, it says which log the note is about.
+    :ivar marks: the sums by index, also at `index`.
+    """
+
+    cluster_id: str
+    term: int
+    index: int
+    marks: dict[int, Sums]
+
+
+_notes = msgspec.msgpack.Decoder(Note)
+
+
+def decode(data: bytes) -> Note | None:
+    """Return a note, or None if it is damaged or has a later format."""
+    try:
+        return _notes.decode(data)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return None
+
+
+class Mismatch(NamedTuple):
+    """Entries with other outcomes than the first time. `is_of_exceptions`: not only their results differ."""
+
+    is_of_exceptions: bool
+    first_index: int
+    last_index: int
+
+    def __str__(self) -> str:
+        first, last = self.first_index, self.last_index
+        what = "other calls raise an exception" if self.is_of_exceptions else "calls have other results"
+        return f"{what} than the first time, in {f'entry {last}' if first == last else f'entries {first} to {last}'}"
+
+
+class Outcomes:
+    """
+    The marks of one state.
+
+    :ivar stops: the entries after which to call `compare`, in order. A run must not go past one.
+    """
+
+    def __init__(self, read: Callable[[], Sums | None]) -> None:
+        self.is_kept = read() is not None
+        self.stops: list[int] = []
+        self._read = read
+        self._notes: Sequence[Note] = ()
+        self._marks: dict[int, Sums] = {}
+        self.mark(0)
+
+    def expect(self, notes: Sequence[Note]) -> None:
+        """Plan to compare the replay with these notes. Call this before the state is restored."""
+        self._notes = notes if self.is_kept else ()
+        self.restored(0)
+
+    def restored(self, origin: int) -> None:
+        """Go on from a snapshot. A note with a mark at that snapshot gives this state its earlier marks, too."""
+        self.restart(origin)
+        self.stops = sorted({index for note in self._notes for index in note.marks if index > origin})
+        for note in self._notes:
+            if origin in note.marks:
+                offset = _minus(note.marks[origin], self._marks[origin])
+                self._marks |= {index: _minus(sums, offset) for index, sums in note.marks.items() if index < origin}
+
+    def restart(self, index: int) -> None:
+        """Forget the outcomes up to the entry that was just applied. Other code may have computed them."""
+        self._marks = {}
+        self.mark(index)
+
+    def mark(self, index: int) -> None:
+        """Set a mark after the entry that was just applied."""
+        if (sums := self._read()) is not None:
+            self._marks[index] = sums[0] & _MASK, sums[1] & _MASK
+
+    def compare(self) -> Mismatch | None:
+        """Return how the outcomes differ, if they do. Call this when the first of `stops` was just applied."""
+        index, own, found = self.stops.pop(0), self._marks, []
+        self.mark(index)
+        for marks in (note.marks for note in self._notes if index in note.marks):
+            if (begin := max((each for each in marks if each < index and each in own), default=None)) is not None:
+                then, now = _minus(marks[index], marks[begin]), _minus(own[index], own[begin])
+                found += [Mismatch(then[0] != now[0], begin + 1, index)] * (then != now)
+        return max(found, default=None)
+
+    def note(self, cluster_id: str, term: int, index: int) -> Note:
+        """Return the note for the entry that was just applied. It replaces the expected ones."""
+        raised, results = self._read() or (0, 0)
+        self._notes = ()
+        return Note(cluster_id, term, index, {**self._marks, index: (raised & _MASK, results & _MASK)})
+
+    def prune(self, digest_index: int) -> None:
+        """Drop the marks before a check whose digest is committed, and those beyond `MAX_MARKS`."""
+        kept = sorted(index for index in self._marks if index >= digest_index)
+        # The first one stays, since the other servers have it, too.
+        self._marks = {index: self._marks[index] for index in kept[:1] + kept[1 - MAX_MARKS :]}
+
+
+def _minus(left: Sums, right: Sums) -> Sums:
+    return (left[0] - right[0]) & _MASK, (left[1] - right[1]) & _MASK
