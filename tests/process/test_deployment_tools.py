@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 
@@ -253,3 +254,32 @@ def test_workers_holders_and_watches_go_on_through_a_rolling_deployment(tmp_path
     assert program.wait(DEADLINE_S) == 0, said.read_text()
     assert re.findall(r"job (\d+)", said.read_text()) == [*map(str, orders)]
     wait_until(lambda: servers[0].raftctl("members").stdout.count(" active\n") == 3, "the new code is active")
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_the_dashboard_names_the_distributions_and_the_switch(tmp_path, stack):
+    def install(server, version="1.4.0"):
+        for old in server.directory.glob("*.dist-info"):
+            shutil.rmtree(old)
+        (info := server.directory / f"bank-{version}.dist-info").mkdir()
+        (info / "METADATA").write_text(f"Name: bank\nVersion: {version}\n")
+        (info / "RECORD").write_text("bank.py,,\n")
+
+    servers = deploy(tmp_path, stack, settings=("state_machine=bank:Bank", *CALM), prepare=install)
+    deposit_5020(*servers)
+    browser = stack.enter_context(chromium(tmp_path / "profile"))
+    for server in servers:
+        stop(server)
+        install(server, "1.5.0")
+        server.start(LIMITED)
+        server.wait_until_ready()
+        if server is servers[0]:
+            browser.open(server)
+            browser.shows("#machine", "(bank 1.4.0)")
+            browser.shows(".machine.changed", "(bank 1.5.0)")
+    browser.shows("#machine", "(bank 1.5.0)")
+    browser.shows("#more", "Show all")
+    browser.find("#more").click()
+    browser.shows('#events [data-state="code"]', "The cluster has switched to code")
+    assert browser.errors() == []
