@@ -101,7 +101,11 @@ class NewAttributes(Protocol):
     fills_fields: bool
     lacked_fields: bool
     is_protected: bool
+    collects_writes: bool
+    keeps_writes: bool
     early_write: str
+
+    def drop_writes(self) -> None: ...
 
     def protect(self, is_protected: bool) -> None: ...
 

@@ -5,6 +5,7 @@ import pytest
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import derived, listing, unguarded
+from txraft.errors import SnapshotRefused
 from txraft.node.upgrades import Upgrades
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
@@ -222,3 +223,79 @@ def test_the_replicas_are_equal_after_a_rollout_under_load(seed):
     amounts.clear()
     world.run(2)
     common_state(world, unguarded)
+
+
+# -- calls that a stop has left in the log, and that only the new code can apply
+
+
+def with_calls_left(world):
+    """Stop the followers, then the leader with two calls in its log. Start all with the new code."""
+    leader = world.cluster.elect().raft.server_id
+    client, others = world.client([leader]), [name for name in world.ids if name != leader]
+    first = world.begin_sale(client, 1)
+    world.wait(lambda: first in world.told)
+    world.stop(*others)
+    numbers = {world.begin_sale(client, 30), world.begin_sale(client, 40)}
+    world.run(0.05)
+    world.stop(leader)
+    for kept in world.kept.values():
+        kept.problem = "No module named 'rates'"
+    for name in (leader, others[0]):
+        world.start(name, unguarded)
+    world.wait(lambda: world.node(leader).raft.leader_id)
+    world.start(others[1], unguarded)
+    return numbers
+
+
+def writes_of(world, numbers):
+    world.wait(lambda: numbers <= world.told.keys())
+    till = common_state(world, unguarded)
+    return till.large, [sale.place for sale in till.sales if sale.number in numbers], len(till.mails.listing())
+
+
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_calls_that_only_the_new_code_can_apply_are_applied_whole(has_copies):
+    world = World(code=listing, has_copies=has_copies)
+    world.sell(20)
+    assert writes_of(world, with_calls_left(world)) == (2, [1, 2], 2)
+
+
+def test_their_writes_survive_a_crash_between_the_code_and_its_version(monkeypatch):
+    world, append = World(code=listing), Upgrades.append_versions
+    monkeypatch.setattr(Upgrades, "append_versions", lambda *_: None)
+    numbers, taken = with_calls_left(world), []
+    world.wait(lambda: {*map(world.active, world.ids)} == {code_of(unguarded.Till).fingerprint})
+    world.node("s1").take_snapshot().addBoth(taken.append)
+    world.wait(lambda: taken)
+    taken[0].trap(SnapshotRefused)
+    world.kill(*world.ids)
+    monkeypatch.setattr(Upgrades, "append_versions", append)
+    for name in world.ids:
+        world.start(name)
+    assert writes_of(world, numbers) == (2, [1, 2], 2)
+
+
+def test_such_calls_in_a_log_of_0_5_replay_without_their_writes(monkeypatch):
+    behind = Upgrades.behind
+    monkeypatch.setattr(Upgrades, "behind", lambda own, level: ["s3"] if level > 5 else behind(own, level))
+    world = World(code=listing)
+    assert writes_of(world, with_calls_left(world)) == (0, [1, 1], 0)
+
+
+def test_an_equal_digest_drops_what_a_standby_has_written_for_calls_of_the_old_code():
+    world = World(code=listing)
+    world.sell(1)
+    world.kill("s1")
+    world.start("s1", unguarded)
+    world.wait(lambda: replica(world, "s1").machine.total and world.node("s1")._state.unconfirmed)
+    replica(world, "s1").machine.large = 7
+    world.wait(lambda: not world.node("s1")._state.unconfirmed)
+    assert replica(world, "s1").machine.large == 0
+
+
+def test_accepted_code_keeps_no_writes_of_calls_that_the_old_code_has_answered():
+    world = World(size=1, code=listing, has_copies=False)
+    world.sell(20)
+    world.kill("s1")
+    world.start("s1", unguarded, accept_changed_code=code_of(unguarded.Till).fingerprint)
+    assert common_state(world, unguarded).large == 0

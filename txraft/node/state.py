@@ -13,6 +13,7 @@ from enum import IntEnum
 from functools import partial
 from typing import Any
 
+from msgspec import UNSET
 from twisted.internet.defer import Deferred, inlineCallbacks
 
 from txraft.core.log import EntryKind, EntryRun
@@ -148,6 +149,12 @@ class State:
         own = self.extras.class_versions
         return bool(own) and self.extras.versions() not in ({}, own)
 
+    @property
+    def keeps_writes(self) -> bool:
+        """Whether new attributes hold writes that count, although no snapshot can have them yet. See `Activate`."""
+        active = self._comparisons.code
+        return active is not None and active.keeps_writes is True and self.lacks_versions_of(active)
+
     def lacks_versions_of(self, code: Activate | None) -> bool:
         """Return whether `code` names the versions of this server's class, but they aren't active yet."""
         return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
@@ -160,6 +167,12 @@ class State:
         """Note that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
         self._since_equal = Unconfirmed.NONE, 0
         self.outcomes.restart(index)
+        if not self.keeps_writes:
+            self._drop_writes()
+
+    def _drop_writes(self) -> None:
+        if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
+            self.run(additions.drop_writes)
 
     def settle_for_equal(self) -> bool:
         """Count the state as confirmed up to its last equal digest. Return whether that changes anything."""
@@ -185,6 +198,7 @@ class State:
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
         active, additions = self._comparisons.code, self.extras.txraft_additions
         self.activations = [] if active is None else [active]
+        self._drop_writes()
         self.confirm(self.origin)
         self.outcomes.restored(self.origin)
         if self.origin >= self.unchecked_index:
@@ -201,7 +215,11 @@ class State:
             self._difference = Unconfirmed.NONE if active is None else self._difference_from(active)
         self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
-        if additions is not None and additions.is_protected is (active is None):
+        if additions is None:
+            return
+        additions.collects_writes = self.has_inactive_code and active is not None and active.further is not UNSET
+        additions.keeps_writes = self.keeps_writes
+        if additions.is_protected is (active is None):
             self.run(additions.protect, active is not None)
 
     def _difference_from(self, active: Activate) -> Unconfirmed:

@@ -105,6 +105,8 @@ class Activate(Struct, frozen=True, tag="activate"):
         set once all members run release 0.5.
     :ivar libraries: it is set once all members have had the same versions.
     :ivar further: it is set once all members run release 0.6, like `builds`. A value may be `UNCOUNTED`.
+    :ivar keeps_writes: what the entries since `first_index` have written to new attributes stays there when `versions`
+        become active. See `txraft.typed.versions.additions`.
     """
 
     fingerprint: str
@@ -114,6 +116,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     libraries: dict[str, str] | UnsetType = UNSET
     further: dict[str, str] | UnsetType = UNSET
     builds: dict[str, str] | UnsetType = UNSET
+    keeps_writes: bool | UnsetType = UNSET
 
     def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
         """Return whether a server or a copy with this fingerprint and these further files has this code's source."""

@@ -493,7 +493,7 @@ class TypedStateMachine(MachineExtras):
             # The cluster begins with an old class, or it has reached this version without a migration.
             running = self._start(kind, before.move_to(kind))
         for path, each in entries.items():
-            vars(running.objects[path]).update(running.initial_values(path, each, before.schemas))
+            self.txraft_additions.activate(running.objects[path], running.initial_values(path, each, before.schemas))
         parts = {path: each.schema for path, each in entry.parts.items()}
         self._follow(running, follow(self.active, entry.schema, entry.level, parts))
         self._version.make_tables(before)

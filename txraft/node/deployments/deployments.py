@@ -292,6 +292,7 @@ class Deployments:
             dict(state.extras.class_versions) if facts.level >= Level.V0_5 else UNSET,
             facts.libraries if rules.records_libraries(facts) else UNSET,
             *rules.hashes_to_record(facts),
+            keeps_writes=rules.keeps_writes(facts) or UNSET,
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):

@@ -263,7 +263,7 @@ def excuse_of(facts: Facts) -> Excuse | None:
         return None
     may_activate = not facts.has_inactive_code or has_majority(facts)
     # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code
-    # drops its writes to additions while the old version is active.
+    # lacks its new tables while the old version is active. See also `keeps_writes`.
     prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
     if may_activate and _is_unserved(facts) and not prefers_replay:
         return Excuse.UNSERVED
@@ -272,6 +272,12 @@ def excuse_of(facts: Facts) -> Excuse | None:
     if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _may_drop_libraries(facts)):
         return Excuse.SAME_SOURCE
     return Excuse.ACCEPTED if may_activate and facts.may_accept else None
+
+
+def keeps_writes(facts: Facts) -> bool:
+    """Return whether this leader's `Activate` covers calls that its new version will answer. See `Activate`."""
+    has_collected = facts.has_new_versions and facts.active is not None and facts.active.further is not UNSET
+    return has_collected and excuse_of(facts) is Excuse.UNSERVED
 
 
 def _is_unserved(facts: Facts) -> bool:

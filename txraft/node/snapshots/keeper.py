@@ -254,6 +254,8 @@ class SnapshotKeeper:
         assert raft is not None
         if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
+        if state.keeps_writes:
+            raise SnapshotRefused("the new version is about to become active; try again in a moment")
         if state.unchecked_index or state.outcomes.stops:
             raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
 

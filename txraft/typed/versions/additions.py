@@ -5,17 +5,22 @@ An old command may write to such an addition too early: on a standby, and under 
 become active. Each server got the new class at a different entry of the log, so each has written something else. These
 writes must never become part of the cluster's state:
 
-- A new attribute or part is in no snapshot. So it gets its initial value again after each command.
+- A new attribute or part is in no snapshot. So it gets its initial value again when the state is confirmed. In
+  entries from before release 0.6, it does so after each command.
 - A new field is in snapshots, but in no digest. So a digest can't confirm a server whose new fields may differ from
   their defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
 - The old class drops new fields from its snapshots. So once the new code is active, a server isn't confirmed by
   restoring a snapshot of the old class (`State.restored`).
+
+There is one exception. A stop may leave calls in the log that no server has answered. If the old code can't run any
+more, the new code applies these calls, and answers them later. So their writes must stay (`Activate.keeps_writes`).
+Each server has applied them to the same confirmed state, so each has written the same.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import asdict
 
@@ -37,6 +42,10 @@ class Added(NamedTuple):
     codec: Codec
     initial: bytes
 
+    def initial_values(self) -> dict[str, Any]:
+        """Return new objects with the initial values, by attribute."""
+        return asdict(self.codec.decode_exactly(self.initial))
+
 
 class Additions:
     """
@@ -46,6 +55,8 @@ class Additions:
         default.
     :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
     :ivar is_protected: see `protect`.
+    :ivar collects_writes: whether writes outlast their command, until `drop_writes` or the activation of the version.
+    :ivar keeps_writes: whether they outlast that activation, too.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
     """
 
@@ -53,7 +64,7 @@ class Additions:
         self.fills_fields = self.lacked_fields = False
         self.early_write = ""
         self._added: Sequence[Added] = ()
-        self.is_protected = False
+        self.is_protected = self.collects_writes = self.keeps_writes = False
         self._version = 0
         self._written: set[str] = set()
 
@@ -68,9 +79,23 @@ class Additions:
         Turn `reset` on or off. It is off until the log activates code, so that older entries replay as in release 0.3.
         """
         if is_protected:
-            for each in self._added:
-                vars(each.part).update(asdict(each.codec.decode_exactly(each.initial)))
+            self.drop_writes()
         self.is_protected = is_protected
+
+    def drop_writes(self) -> None:
+        """Give the new attributes their initial values."""
+        for each in self._added:
+            vars(each.part).update(each.initial_values())
+
+    def activate(self, part: Machine, values: dict[str, Any]) -> None:
+        """Give a part's new attributes the initial values that the leader has logged, unless their writes are kept."""
+        attributes = vars(part)
+        for each in self._added if self.keeps_writes else ():
+            for name, own in each.initial_values().items() if each.part is part else ():
+                # Only an unchanged value that differs between servers, such as `uuid4()`, needs the leader's.
+                if name in values and (_differs(attributes.get(name), own) or not _differs(values[name], own)):
+                    del values[name]
+        attributes.update(values)
 
     def around(self, run: Callable[[bytes, bool], bytes]) -> Callable[[bytes, bool], bytes]:
         """Return a function that executes a call as `run` does, and calls `reset` after a command."""
@@ -85,8 +110,10 @@ class Additions:
 
     def reset(self) -> None:
         """Give the new attributes their initial values, and note which ones a command had changed."""
+        if self.collects_writes:
+            return
         for each in self._added if self.is_protected else ():
-            initial, attributes = asdict(each.codec.decode_exactly(each.initial)), vars(each.part)
+            initial, attributes = each.initial_values(), vars(each.part)
             changed = [name for name, value in initial.items() if _differs(attributes.get(name), value)]
             attributes.update(initial)
             names = {each.title if each.is_new_part else f"{each.title}.{name}" for name in changed}
@@ -102,7 +129,7 @@ def _differs(value: object, initial: object) -> bool:
     try:
         return bool(value != initial)
     except Exception:
-        # The user's `__eq__` may raise anything, and only a message depends on it.
+        # The user's `__eq__` may raise anything.
         return True
 
 
