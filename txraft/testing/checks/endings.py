@@ -120,6 +120,7 @@ class Endings:
         """End all faults. All members must soon have applied the same entries, with every acknowledged write."""
         cluster = self._cluster
         self._leave_connected(cluster.ids)
+        delayed_until = cluster.network.last_arrival
         cluster.elect(self._leader_within_s)
         self._require_agreement()
         self._require_room()
@@ -127,7 +128,8 @@ class Endings:
             # A leader judges its speed at the end of a period, which may have begun while it was slow.
             cluster.run(PERIOD_S)
         # A server that was disconnected for long may campaign once more. A leadership transfer may be in progress.
-        cluster.run(self._election_s)
+        # A delayed frame is a fault until it has arrived: a late TimeoutNow starts an election.
+        cluster.run(max(0.0, delayed_until - cluster.clock.now) + self._election_s)
         self._require_agreement()
         self._require_stable_leader()
         self._require_equal_replicas()

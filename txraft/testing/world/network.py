@@ -81,6 +81,7 @@ class Network:
     :ivar frames: number of frames sent, by (sender, receiver, name of the message's class).
     :ivar harmed: number of frames that were dropped, duplicated or delayed, by kind of fault.
     :ivar refused: number of frames from processes whose handshake failed.
+    :ivar last_arrival: the time by which all frames that were sent so far will have arrived.
     :ivar trace: called with a line for every delivery.
     """
 
@@ -92,6 +93,7 @@ class Network:
         self.frames: dict[tuple[str, str, str], int] = {}
         self.harmed: Counter[str] = Counter()
         self.refused = 0
+        self.last_arrival = 0.0
         self.starts = itertools.count(1)
         """An id for each process."""
         self.trace: Callable[[bytes], None] = lambda line: None
@@ -217,6 +219,7 @@ class Network:
         if not faults.reorders:
             link = (sender.server_id, receiver)
             arrival = self._arrival[link] = max(arrival, self._arrival.get(link, 0.0))
+        self.last_arrival = max(self.last_arrival, arrival)
         self._send(arrival - now, sender, receiver, payload)
 
     def _send(self, delay_s: float, sender: SimulatedTransport, receiver: str, payload: bytes) -> None:
