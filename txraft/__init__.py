@@ -5,6 +5,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from txraft.compat.moved import Finder
+from txraft.user_code import loaded as _loaded  # noqa: F401 (it notes the time of this import)
 
 if TYPE_CHECKING:
     from txraft.server.embedded.embedding import AsyncServer, RaftService, serve

@@ -17,12 +17,12 @@ ROOT = pathlib.Path(__file__).parents[2]
 
 # Part of txraft -> what of txraft it may import beside itself. The longest name that fits a module counts.
 RULES = {
-    "": "compat.moved server.embedded.embedding typed",
+    "": "compat.moved server.embedded.embedding typed user_code.loaded",
     "_proto": "",
     "util": "",
     "errors": "",
     "reason_codes": "",
-    "user_code": "",
+    "user_code": "errors",
     "machine_extras": "core.levels user_code",
     "core": "",
     "compat": "core seams",
@@ -79,7 +79,8 @@ RULES = {
     "server.check_config": "core.log errors user_code interfaces node.deployments.texts server.plan sessions "
     "storage typed",
     "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
-    "sessions.comparisons node seams server.machine_files server.plan storage.files storage.writer typed util",
+    "sessions.comparisons node reason_codes seams server.machine_files server.plan "
+    "storage.files storage.writer typed util",
     "server.collector": "core.leader core.raft node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",

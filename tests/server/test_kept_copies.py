@@ -203,9 +203,9 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
 
 
 def test_a_child_takes_libraries_from_today_but_none_of_the_users_modules(project, tmp_path, monkeypatch):
-    machine = project.load("bank:Bank", {"bank.py": bank(), "rules.py": ""})
-    manifest, _ = collect(TypedPlugin(machine), [code_of(machine)], {})
-    shadow = Shadow(manifest, str(tmp_path / "copy"), lambda: None, sys.exit)
+    project.write({"bank.py": bank(), "rules.py": ""})
+    copied = copies.module_at("bank", str(tmp_path / "copy" / "bank.py"))
+    shadow = Shadow([copied], [], None, lambda: None, lambda why, raised: sys.exit(why))
     monkeypatch.setattr(sys, "meta_path", [shadow, *sys.meta_path])
     assert shadow.find_spec("bank", None).origin == str(tmp_path / "copy" / "bank.py")
     assert shadow.find_spec("attrs", None).origin == attrs.__file__

@@ -14,25 +14,16 @@ import pytest
 from twisted.internet.defer import CancelledError
 
 from tests.support.processes import free_ports, wait_until
-from tests.support.projects import Project, bank, entry_of, in_asyncio, order_for, outcome, replayed
+from tests.support.projects import BROKEN, Project, bank, entry_of, in_asyncio, order_for, outcome, replay_all, replayed
 from txraft.errors import ChildFailed
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.server.kept_source.process import interpreter
-from txraft.typed.model.stores import fingerprinted
 from txraft.user_code.fingerprint import code_of
+from txraft.user_code.survey import interpreter
 
 pytestmark = pytest.mark.process
 
-BROKEN = "raise SystemExit('a file of today has run')"
 IN_CHILD = "(__import__('sys').argv == ['-c'] and 'pytest' not in __import__('sys').modules)"
 """A worker of pytest-xdist has these arguments, too."""
-
-
-async def replay_all(server, machine, snapshot=None):
-    """Assert that a child comes to the server's state."""
-    expected = [*server.node.machine.snapshot()]
-    order, runs = order_for(server.node, fingerprinted(machine).fingerprint, snapshot)
-    assert await replayed(server.node, order, runs) == expected
 
 
 def is_running(pid):
@@ -190,13 +181,12 @@ def soak(*values):
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
-        pytest.param("importlib.import_module('rules')", "it imports rules, which the copy lacks", id="module"),
-        soak("importlib.import_module('gone')", "it imports gone, which the copy lacks"),
+        pytest.param("importlib.import_module('RULES'.lower())", "it imports rules, which the copy lacks", id="module"),
+        soak("importlib.import_module('GONE'.lower())", "it imports gone, which the copy lacks"),
         pytest.param(
             "open(os.path.dirname(__file__) + '/rates.csv').close()", "opens the data file rates.csv", id="data_file"
         ),
         soak("pkgutil.get_data('bank', 'rates.csv')", "it opens the data file rates.csv"),
-        soak("os.listdir(os.path.dirname(__file__))", "it looks into"),
         (f"while {IN_CHILD}: pass", r"at entry \d+, add\(1\): .*no progress for 2 s .* snapshot_child_timeout"),
         soak(f"{IN_CHILD} and os.kill(os.getpid(), 9)", r"at entry \d+, add\(1\): .*ended by signal 9"),
         soak(f"{IN_CHILD} and os._exit(3)", r"at entry \d+, add\(1\): .*ended with exit status 3"),
@@ -208,7 +198,7 @@ async def test_a_child_that_cannot_repeat_a_command_says_why(project, body, sent
     machine = project.load("bank:Bank", {"bank.py": source, "rules.py": "", "gone.py": "", "rates.csv": ""})
     async with project.serving(machine, snapshot_child_timeout=2000) as server:
         assert await server.call(machine.add, 1) == 0
-        project.write({"gone.py": None})
+        project.write({"gone.py": None, "rates.csv": "changed"})
         with pytest.raises(ChildFailed, match=sentence):
             await replay_all(server, machine)
         assert not server.node._store.snapshots.kept()
@@ -246,8 +236,9 @@ async def test_nothing_of_a_copy_runs_if_its_fingerprint_differs(project, tmp_pa
 
 def hanging(pid_file):
     """Return a machine whose import in a child notes the pid, and then holds the interpreter for ever."""
-    note = f"pathlib.Path('{pid_file}.new').write_text(str(os.getpid())); os.rename('{pid_file}.new', '{pid_file}')"
-    return bank(top=f"import os, pathlib, re\nif {IN_CHILD}: {note}; re.match('(a*)*b', 'a' * 99)")
+    note = f"io.FileIO('{pid_file}.new', 'w').write(b'%d' % os.getpid()); posix.rename('{pid_file}.new', '{pid_file}')"
+    is_copy = f"{IN_CHILD} and 'txraft.server.kept_source.child' in sys.modules"
+    return bank(top=f"import io, os, posix, re, sys\nif {is_copy}: {note}; re.match('(a*)*b', 'a' * 99)")
 
 
 @in_asyncio

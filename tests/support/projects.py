@@ -11,6 +11,9 @@ import txraft
 from tests.support.processes import free_ports
 from txraft.node.deployments.kept_code import Replay
 from txraft.sessions.comparisons import Activate
+from txraft.typed.model.stores import fingerprinted
+
+BROKEN = "raise SystemExit('a file of today has run')"
 
 
 def bank(body="self.total += amount", top="", version=1):
@@ -78,6 +81,13 @@ def order_for(node, fingerprint, snapshot=None):
     meta = node.snapshots.describe()
     first_index = snapshot.meta.last_index + 1 if snapshot else 1
     return Replay(entry_of(fingerprint), snapshot, meta), [*node.raft.log.runs(first_index, meta.last_index + 1)]
+
+
+async def replay_all(server, machine, snapshot=None):
+    """Assert that a child comes to the server's state."""
+    expected = [*server.node.machine.snapshot()]
+    order, runs = order_for(server.node, fingerprinted(machine).fingerprint, snapshot)
+    assert await replayed(server.node, order, runs) == expected
 
 
 async def replayed(node, order, runs):

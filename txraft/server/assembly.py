@@ -109,7 +109,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
     try:
-        machine = plugin.build(config.machine_options)
+        machine = _build(plan)
         skipped = _check_new_version(plan, machine)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
@@ -166,6 +166,16 @@ def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: 
     node.evidence.store = OutcomeFile(plan.config.data_dir)
     before, after = around_node(plan, machine, node, reactor)
     return [*before, service, *after]
+
+
+def _build(plan: Plan) -> IStateMachine:
+    """Return the machine, after `complete_codes`. Only a server with a user's machine imports that."""
+    machine: IStateMachine = plan.plugin.build(plan.config.machine_options)
+    if extras_of(machine).code or code_of(type(machine)):
+        from txraft.server.kept_source.collecting import complete_codes
+
+        complete_codes(plan.plugin, machine, plan.config)
+    return machine
 
 
 def _check_new_version(plan: Plan, machine: IStateMachine) -> list[str]:

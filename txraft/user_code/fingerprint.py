@@ -31,7 +31,7 @@ from typing import Any
 
 import attrs
 
-from txraft.user_code.libraries import builds_of, directory_of, locate, release_of, versions_of
+from txraft.user_code.libraries import builds_of, directory_of, has_distribution, locate, release_of, versions_of
 
 SUBMODULE = "_txraft_submodule"
 """
@@ -48,6 +48,8 @@ _BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
 """The fields of a statement that have further statements."""
 
 _parsing = threading.Lock()
+_copied: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
+"""See `use_copy`. By the module and the name of a class."""
 
 
 @attrs.frozen
@@ -149,8 +151,10 @@ def code_of(machine: Any) -> Code | None:
     specs = [spec for each in classes if (spec := _spec_of(each)) is not None and not _is_platform(spec)]
     if not specs:
         return None
-    project = _Project(specs[0])
-    code = project.code(classes[0].__qualname__, [spec for spec in specs if project.has(spec)])
+    copy = _copied.get((specs[0].name, classes[0].__qualname__))
+    project = _CopiedProject(specs[0], *copy) if copy else _Project(specs[0])
+    roots = [spec for spec in specs if (spec.name in copy[0].roots if copy else project.has(spec))]
+    code = project.code(classes[0].__qualname__, roots)
     imported = [*_libraries_among(project.running_imports, specs[0])]
     return attrs.evolve(code, libraries=versions_of(imported), builds=builds_of(imported), release=release_of(specs[0]))
 
@@ -171,6 +175,36 @@ def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
     return (with_libraries(code, recipe.engines) if recipe.engines else code).fingerprint
 
 
+def use_copy(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
+    """For a child that runs a copy: let `code_of` follow these recipes, however today's files are installed."""
+    by_name = {each.name: each for each in modules}
+    _copied.update({(each.roots[0], each.title): (each, by_name) for each in recipes})
+
+
+def hash_of_source(source: bytes) -> str:
+    """Return a hash of one module. It ignores what a fingerprint ignores, except for the names of modules."""
+    if (tree := _tree_of(source)) is None:
+        return _hash(source)
+    _prune(tree)
+    return _hash(_text_of(tree))
+
+
+def running_imports(module: Module, in_functions: bool) -> set[str]:
+    """Return the full names that a module imports, except for migrations and for type checkers."""
+    if (tree := _tree_of(module.data)) is None:
+        return set()
+    _prune(tree)
+    for node in () if in_functions else ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            node.body = []
+    return {*_imports_in(tree, module.spec, for_checkers=False), *_named_imports(tree, module.spec, module.data)}
+
+
+def with_imports(module: Module) -> Module:
+    """Return a module whose `imports` are filled in."""
+    return _module(module.spec, module.data, _tree_of(module.data))
+
+
 def read_module(spec: ModuleSpec) -> Module:
     """Return a module as it is on the disk now."""
     source = _read(spec)
@@ -183,13 +217,24 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
     if not spec.has_location or _is_platform(spec):
         return False
     directory = directory_of(spec)
-    if top == own or not _has_libraries(directory):
+    if top == own or not has_libraries(directory):
         return True
     if directory != directory_of(root):
         return False
     # The user's program is installed there, too.
     owners = _distributions()
     return top not in owners or bool({*owners[top]} & {*owners.get(own, ())})
+
+
+def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
+    """Like `is_users`, which fingerprints depend on. But a module among libraries is the user's if none has it."""
+    if not spec.has_location or _is_platform(spec):
+        return False
+    directory = directory_of(spec)
+    # Python has modules that `sys.stdlib_module_names` lacks, and Debian has libraries without metadata.
+    if directory == os.path.dirname(os.__file__) or directory.endswith("/lib-dynload"):
+        return False
+    return is_users(spec, root) or not (directory.endswith("/dist-packages") or has_distribution(spec))
 
 
 def with_packages(name: str) -> list[str]:
@@ -355,7 +400,7 @@ def _tree_of(source: bytes) -> ast.Module | None:
 
 
 def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
-    names = _imports_in(tree, spec, for_checkers=True) if tree else ()
+    names = [*_imports_in(tree, spec, for_checkers=True), *_named_imports(tree, spec, source)] if tree else ()
     imports = frozenset(each for name in names for each in with_packages(name))
     is_package = spec.submodule_search_locations is not None
     return Module(spec.name, os.path.abspath(spec.origin or ""), is_package, source, imports)
@@ -376,6 +421,17 @@ def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> I
             stack += node.orelse
         else:
             stack += [each for field in _BLOCKS for each in getattr(node, field, ())]
+
+
+def _named_imports(tree: ast.Module, importer: ModuleSpec, source: bytes) -> Iterator[str]:
+    """Yield the names in calls such as `import_module("shop.rules")`. They are no part of a fingerprint."""
+    functions = [each for each in ("import_module", "__import__", "find_spec") if each.encode() in source]
+    for node in (node for top in tree.body if functions and not _is_main(top) for node in ast.walk(top)):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", getattr(node.func, "attr", "")) in functions:
+            name, package, *_ = *(each.value if isinstance(each, ast.Constant) else "" for each in node.args), "", ""
+            if name and isinstance(name, str):
+                with contextlib.suppress(ImportError):
+                    yield importlib.util.resolve_name(name, str(package or importer.parent))
 
 
 def _is_for_checkers(node: ast.AST) -> bool:
@@ -406,7 +462,8 @@ def _read(spec: ModuleSpec) -> bytes:
 
 
 @functools.cache
-def _has_libraries(directory: str) -> bool:
+def has_libraries(directory: str) -> bool:
+    """Return whether an installer has put distributions into a directory."""
     if os.path.basename(directory) in ("site-packages", "dist-packages"):
         return True
     return os.path.isdir(directory) and any(name.endswith(".dist-info") for name in os.listdir(directory))

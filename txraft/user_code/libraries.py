@@ -81,6 +81,11 @@ def release_of(module: ModuleSpec) -> str:
     return " ".join(_name_and_version(info) or ())
 
 
+def has_distribution(module: ModuleSpec) -> bool:
+    """Return whether a distribution has installed a module."""
+    return _distribution_of(module) is not None
+
+
 def _by_distribution(modules: Iterable[ModuleSpec]) -> dict[pathlib.Path, list[ModuleSpec]]:
     found: dict[pathlib.Path, list[ModuleSpec]] = {}
     for spec in modules:

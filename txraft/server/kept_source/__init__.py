@@ -8,6 +8,7 @@ the node uses to run such code.
 - `copies` has the format and the folder.
 - `service` is the node's `IKeptCode`. It starts a `process`, and talks to it with the protocol in `channel`.
 - `child` is the program of that process. `shadowing` makes it import the copy, and not the currently installed files.
+  `old_files` does the same for data files.
 
 A copy never runs in the server's own process, nor in `raftctl`.
 """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import decimal
-import importlib
 import os
 import signal
 import socket
@@ -12,7 +11,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from operator import attrgetter
 from typing import Any, NoReturn
 
 import msgspec
@@ -25,10 +23,13 @@ from txraft.node.deployments.kept_code import Replay, replay
 from txraft.server.kept_source import channel, copies
 from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.collecting import codes_of
-from txraft.server.kept_source.copies import Manifest, Reference
+from txraft.server.kept_source.copies import Manifest
+from txraft.server.kept_source.old_files import OldFiles
 from txraft.server.kept_source.shadowing import Shadow
 from txraft.server.machine_files import files_of
-from txraft.user_code.fingerprint import fingerprint_of
+from txraft.user_code.fingerprint import fingerprint_of, use_copy
+from txraft.user_code.places import Places
+from txraft.user_code.references import resolve
 
 _ALIVE_S = 0.02
 """The least time between two signs of life."""
@@ -76,6 +77,7 @@ def _die_with(parent: int) -> None:
 class _Child:
     def __init__(self, connection: socket.socket, copy: str, scratch: str) -> None:
         self._connection, self._copy, self._scratch = connection, copy, scratch
+        self._data_dir = os.path.dirname(os.path.dirname(copy))
         self._doing = ""
         self._alive_at = 0.0
         self._position = -1
@@ -85,22 +87,23 @@ class _Child:
     def work(self) -> None:
         job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
         self._begin("it was checked")
-        manifest = self._unpack(job.code.fingerprint)
+        manifest, files, shadow = self._unpack(job.code.fingerprint)
         self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
         self._begin("it was imported")
-        Shadow(manifest, self._scratch, self._alive, self.give_up).install()
+        shadow.has_stand_ins = job.order is not None and job.order.ignores_libraries
+        files.install()
+        shadow.install()
         machine = self._make(manifest, job.code.fingerprint)
         if job.order is not None:
             self._replay(machine, job.order)
         self._send(Kind.END)
 
-    def _unpack(self, fingerprint: str) -> Manifest:
+    def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
         """Check that the copy's files have this fingerprint, and unpack them. None of their code has run yet."""
         manifest, contents = copies.read(self._copy)
         if manifest.machine is None:
             raise ChildFailed(manifest.obstacle)
-        paths = {name: os.path.join(self._scratch, path) for name, path in manifest.files.items()}
-        modules = [copies.module_at(name, paths[name], data) for name, data in contents.items()]
+        modules = manifest.modules(contents)
         for expected, recipe in manifest.codes.items():
             if (found := fingerprint_of(recipe, modules)) != expected:
                 raise ChildFailed(f"its files have been changed: their fingerprint is {found}, and not {expected}")
@@ -108,15 +111,17 @@ class _Child:
         if fingerprint not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
         os.mkdir(self._scratch, 0o700)
-        for module in modules:
-            os.makedirs(os.path.dirname(module.path), exist_ok=True)
-            with open(module.path, "wb") as file:
-                file.write(module.data)
-        return manifest
+        places = Places(modules, os.getcwd(), self._data_dir)
+        files = OldFiles(self._scratch, self._data_dir, places, manifest.surroundings, self.give_up)
+        for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
+            files.add(path, contents[key])
+            self._alive()
+        use_copy(manifest.codes.values(), modules)
+        return manifest, files, Shadow(modules, manifest.absent, files, self._alive, self.give_up)
 
     def _make(self, manifest: Manifest, fingerprint: str) -> IStateMachine:
         assert manifest.machine is not None
-        plugin = plugin_of(_resolve(manifest.machine), manifest.machine.attribute)
+        plugin = plugin_of(resolve(manifest.machine), manifest.machine.attribute)
         precision, rounding, traps = manifest.decimals
         context = decimal.getcontext()
         context.prec, context.rounding = precision, rounding
@@ -130,7 +135,7 @@ class _Child:
                 else "it has another fingerprint on this host now, because its imports lead to other modules"
             )
         if (files := files_of(machine)) is not None:
-            files.keep_in(os.path.dirname(os.path.dirname(self._copy)))
+            files.keep_in(self._data_dir)
         return machine
 
     def _replay(self, machine: Any, order: Replay) -> None:
@@ -183,18 +188,11 @@ class _Child:
 
     def give_up(self, why: str, raised: str = "") -> NoReturn:
         """Tell the server why, and exit. No `except` in the user's code can prevent that."""
-        why = " ".join(why.replace(self._scratch + os.sep, "").split())[:_MAX_REASON_CHARACTERS]
+        why = " ".join(why.split())[:_MAX_REASON_CHARACTERS]
         try:
             self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))
         finally:
             os._exit(1)
-
-
-def _resolve(reference: Reference) -> Any:
-    found = attrgetter(reference.attribute)(importlib.import_module(reference.module))
-    if reference.arguments:
-        return found[tuple(map(_resolve, reference.arguments))]
-    return found() if reference.is_called else found
 
 
 def _chunks_of(machine: Any) -> Iterable[bytes]:

@@ -2,7 +2,7 @@
 The folder `kept-source` of a data directory. Each copy is one zip file, so one rename adds it atomically.
 
 A file's name has a number, which grows with each start, and a hash of its content. The file has the user's modules
-under their import paths, and `txraft.json`, which is a `Manifest`.
+under their import paths, the data files under `txraft.data`, and `txraft.json`, which is a `Manifest`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ from txraft.errors import StorageError
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import Syncs, closing_handle, make_directory
 from txraft.user_code.fingerprint import Module, Recipe
+from txraft.user_code.libraries import directory_of
+from txraft.user_code.references import Reference
+from txraft.user_code.survey import DataFile, Surroundings
 
 FOLDER = "kept-source"
 SCRATCH = "scratch-"
@@ -38,15 +41,6 @@ _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
 
 
-class Reference(msgspec.Struct, frozen=True):
-    """How to import a class or a plugin. `is_called`: the attribute is the plugin's class."""
-
-    module: str
-    attribute: str
-    arguments: tuple[Reference, ...] = ()
-    is_called: bool = False
-
-
 class Manifest(msgspec.Struct, frozen=True):
     """
     What a copy contains, and how its server has made the machine.
@@ -59,7 +53,9 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar files: the path in the zip file of each module.
     :ivar home: the name and the original path of the machine's module.
     :ivar absent: names in import statements that were no modules.
-    :ivar further: see `Sources`. A copy of release 0.5 has none.
+    :ivar further: see `Sources`. A copy of release 0.5 lacks this field and the following ones.
+    :ivar paths: the original path of each module.
+    :ivar data: the path in the zip file of each data file, by its original path.
     """
 
     format: int
@@ -72,6 +68,15 @@ class Manifest(msgspec.Struct, frozen=True):
     home: tuple[str, str]
     absent: list[str]
     further: Sources = {}
+    paths: dict[str, str] = {}
+    data: dict[str, str] = {}
+    surroundings: Surroundings | None = None
+
+    def modules(self, contents: dict[str, bytes]) -> list[Module]:
+        """Return the modules at their original paths, beginning with the machine's. `read` gives the contents."""
+        root = os.path.realpath(directory_of(module_at(*self.home).spec))
+        paths = {name: os.path.join(root, path) for name, path in self.files.items()} | self.paths
+        return [module_at(name, paths[name], contents[name]) for name in dict.fromkeys([self.home[0], *self.files])]
 
     @property
     def sources(self) -> Sources:
@@ -98,10 +103,11 @@ def module_at(name: str, path: str, data: bytes = b"") -> Module:
     return Module(name, path, os.path.basename(path).startswith("__init__."), data)
 
 
-def pack(manifest: Manifest, modules: Iterable[Module]) -> bytes:
+def pack(manifest: Manifest, modules: Iterable[Module], files: Iterable[DataFile] = ()) -> bytes:
     """Return the file of a copy. The same source gives the same bytes."""
     contents = {_MANIFEST: json.dumps(msgspec.to_builtins(manifest), indent=1).encode()}
     contents |= {manifest.files[each.name]: each.data for each in modules if each.name in manifest.files}
+    contents |= {manifest.data[each.path]: each.data for each in files}
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         for name, data in sorted(contents.items()):
@@ -110,16 +116,21 @@ def pack(manifest: Manifest, modules: Iterable[Module]) -> bytes:
 
 
 def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
-    """Return the manifest of a copy, and the bytes of each module. :raises StorageError: it can't be used."""
+    """
+    Return the manifest of a copy, and the bytes of each module by name and of each data file by path.
+
+    :raises StorageError: it can't be used.
+    """
     try:
         with zipfile.ZipFile(path) as archive:
             fields = json.loads(archive.read(_MANIFEST))
             if fields["format"] != FORMAT:
                 raise ValueError(f"it has format {fields['format']}, and this txraft reads format {FORMAT}")
             manifest = msgspec.convert(fields, Manifest)
-            if any(os.path.isabs(each) or os.pardir in each.split("/") for each in manifest.files.values()):
+            paths = [*manifest.files.values(), *manifest.paths.values(), *manifest.data]
+            if any(map(os.path.isabs, manifest.files.values())) or any(os.pardir in each.split("/") for each in paths):
                 raise ValueError("it names a file outside of itself")
-            return manifest, {name: archive.read(each) for name, each in manifest.files.items()}
+            return manifest, {name: archive.read(each) for name, each in (manifest.files | manifest.data).items()}
     except Exception as error:
         # zipfile has many kinds of errors for a damaged file.
         raise StorageError(f"{path} can't be read: {error}") from error

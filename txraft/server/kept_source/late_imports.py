@@ -7,19 +7,22 @@ module, the server would then run code that its fingerprint doesn't cover.
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import linecache
 import os
+import pkgutil
 import sys
+import zipimport
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
 from twisted.application.service import Service
 
-from txraft.server.kept_source.collecting import Source
 from txraft.user_code.fingerprint import Module
+from txraft.user_code.further import Source
 from txraft.user_code.libraries import directory_of
 
 
@@ -38,10 +41,11 @@ class LateImports(Service):
         self._root_spec = self._spec_of_root()
         self._waiting: dict[str, Module] = {}
         self._shown: dict[str, str] = {}
+        self._hiding: list[Any] = []
 
     def startService(self) -> None:
         super().startService()
-        modules = self._source.modules.items()
+        modules = (self._source.modules | self._source.spare).items()
         self._waiting = {name: each for name, each in modules if name not in sys.modules and each.path.endswith(".py")}
         # A new list, since another thread may be going through the old one.
         sys.meta_path = [self, *sys.meta_path]
@@ -51,6 +55,8 @@ class LateImports(Service):
         sys.meta_path = [each for each in sys.meta_path if each is not self]
         for name in [*self._shown]:
             self._show_file(name)
+        while self._hiding:
+            vars(self._hiding.pop()).pop("find_spec", None)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """See `importlib.abc.MetaPathFinder`."""
@@ -60,16 +66,32 @@ class LateImports(Service):
             return None
         if self._spec_of_root() is not self._root_spec:
             return None
-        if module is not None:
-            return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
-        spec = PathFinder.find_spec(name, path)
-        if spec is not None and spec.has_location and self._is_new_file(spec):
-            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-        return None
+        if module is None:
+            self._hide_new_files(path or sys.path)
+            return None
+        if name in self._source.spare and _is_unchanged(module):
+            # It may be no part of the machine, so it keeps its bytecode and the program's import hooks.
+            return None
+        return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
 
-    def _is_new_file(self, spec: ModuleSpec) -> bool:
-        """Return whether an optional module has appeared beside the user's others."""
-        return directory_of(spec) in self._directories and spec.name not in sys.modules
+    def _hide_new_files(self, places: Sequence[str]) -> None:
+        """
+        Keep an optional module missing, although a deployment has put it beside the user's others.
+
+        Only the finder of a directory can say so. This one could only raise, which `find_spec("extra")` mustn't do.
+        """
+        for place in places:
+            finder: Any = pkgutil.get_importer(place or os.getcwd()) if isinstance(place, str) else None
+            if isinstance(finder, FileFinder | zipimport.zipimporter) and "find_spec" not in vars(finder):
+                vars(finder)["find_spec"] = functools.partial(self._find_old, finder.find_spec)
+                self._hiding.append(finder)
+
+    def _find_old(self, find: Any, name: str, target: ModuleType | None = None) -> Any:
+        spec = find(name, target)
+        if spec is None or name not in self._source.absent or self._spec_of_root() is not self._root_spec:
+            return spec
+        is_new = spec.has_location and directory_of(spec) in self._directories and name not in sys.modules
+        return None if is_new else spec
 
     def _spec_of_root(self) -> object:
         return getattr(sys.modules.get(self._root), "__spec__", None)
@@ -89,10 +111,22 @@ class LateImports(Service):
         self._waiting.pop(module.name, None)
 
 
+def _is_unchanged(module: Module) -> bool:
+    try:
+        with open(module.path, "rb") as file:
+            return file.read() == module.data
+    except OSError:
+        return False
+
+
 class _Loader(SourceFileLoader):
     def __init__(self, module: Module, finder: LateImports) -> None:
         super().__init__(module.name, module.path)
         self._module, self._finder = module, finder
+        place = os.path.dirname(module.path)
+        importer = pkgutil.get_importer(os.path.dirname(place) if module.is_package else place)
+        # The data files of a zipped package are in its archive.
+        self._files: Any = importer if isinstance(importer, zipimport.zipimporter) else super()
 
     def path_stats(self, path: str) -> Any:
         # This error keeps Python from reading a .pyc, which may belong to the new file. It also keeps Python from
@@ -100,7 +134,10 @@ class _Loader(SourceFileLoader):
         raise OSError
 
     def get_data(self, path: str) -> bytes:
-        return self._module.data if os.fspath(path) == self.path else super().get_data(path)
+        return self._module.data if os.fspath(path) == self.path else bytes(self._files.get_data(path))
+
+    def get_resource_reader(self, name: str | None = None) -> Any:
+        return self._files.get_resource_reader(name or self.name)
 
     def exec_module(self, module: ModuleType) -> None:
         self._finder.show(self._module)

@@ -14,10 +14,9 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -28,26 +27,13 @@ from txraft.server.kept_source import channel
 from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.copies import SCRATCH
 from txraft.storage.writer import WriterThread
+from txraft.user_code.survey import python
 
 STARTING_S = 30.0
 """How long Python may take to start and to import txraft. It can't report meanwhile."""
 
 _EXIT_S = 1.0
 _PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from txraft.server.kept_source.child import main; main()"
-
-
-def interpreter() -> str:
-    """
-    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
-
-    :raises ChildFailed: there is none.
-    """
-    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    own = [sys.executable] if os.path.basename(sys.executable or "").startswith("python") else []
-    for path in (os.path.join(sys.exec_prefix, "bin", name), *own, os.path.join(sys.base_exec_prefix, "bin", name)):
-        if os.access(path, os.X_OK):
-            return path
-    raise ChildFailed(f"this program has no Python to start: {os.path.join(sys.exec_prefix, 'bin', name)} is missing")
 
 
 class Process:
@@ -99,8 +85,6 @@ class Process:
     # -- in the thread
 
     def _start(self, job: Job) -> None:
-        # Pass on Python's flags. For example, -O changes what an `assert` in a command does.
-        flags = cast(Any, subprocess)._args_from_interpreter_flags()
         try:
             with self._closing:
                 if self._is_closed:
@@ -110,7 +94,7 @@ class Process:
                 other.setblocking(True)
                 arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch, *self._search_path]
                 self._child = subprocess.Popen(
-                    [interpreter(), *flags, "-c", _PROGRAM, *arguments],
+                    [*python(), "-c", _PROGRAM, *arguments],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 import os
-import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
@@ -12,6 +12,7 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
 from txraft.config.keys import Config
 from txraft.core.log import EntryRun
@@ -19,6 +20,7 @@ from txraft.errors import ChildFailed, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
 from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode, Replay
+from txraft.node.reason import Reason
 from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.server.kept_source import channel, copies
 from txraft.server.kept_source.channel import Job, Kind
@@ -30,6 +32,7 @@ from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.writer import WriterThread
+from txraft.user_code.survey import search_path
 from txraft.util.clock import Periodic
 
 R = TypeVar("R")
@@ -45,9 +48,19 @@ def around_node(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any
     if not (codes := codes_of(plan.plugin, machine)):
         return [], []
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
-    data = copies.pack(manifest, source.modules.values())
+    data = copies.pack(manifest, (source.modules | source.spare).values(), source.files)
     kept = KeptSource(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
     node.kept_code = kept
+    warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
+    if source.failure:
+        sentence = (
+            f"The copy of this code can't run: {source.failure}. Until a fresh Python can import the state machine, a "
+            "crash followed by a change of the code may need the old files; see docs/deploy.md."
+        )
+        private = source.failure if manifest.machine else ""
+        warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))
+    kept.warnings = warnings
+    node.checks.append(lambda: warnings)
     return [LateImports(source)], [kept]
 
 
@@ -58,17 +71,19 @@ class KeptSource(MultiService):
 
     :param data: this start's copy, which has these `sources`.
     :param may_write: returns False if the node has failed, and may have given up its lock.
+    :ivar warnings: about this start's copy, for the log.
     """
 
     def __init__(
         self, reactor: Any, config: Config, data: bytes, sources: Sources, may_write: Callable[[], bool]
     ) -> None:
         super().__init__()
+        self.warnings: list[Reason] = []
         self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
         self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
         # twistd may change the directory later.
-        self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
+        self._search_path = search_path()
         self._disk = WriterThread(reactor, "txraft-kept-source")
         self._copies: list[Copy] | None = None
         self._own: Copy | None = None
@@ -83,6 +98,8 @@ class KeptSource(MultiService):
         """Store this start's copy, and block until it is durable."""
         known = self._known()
         if self._may_write():
+            for each in self.warnings:
+                _log.warn("{sentence}", sentence=each.sentence)
             self._folder.tidy()
             try:
                 self._stored(self._folder.store(self._data, self._sources, known))

@@ -20,6 +20,7 @@ from txraft.typed.model.revisions import give_way
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
+from txraft.user_code.loaded import take_notes
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")
@@ -104,6 +105,7 @@ class Machine:
             raise TypeError(why)
         give_way(cls)
         name_parts(cls)
+        take_notes(cls)
 
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)

@@ -1,0 +1,138 @@
+"""Which files count as code beside those of the fingerprint, and whether they are the ones that run."""
+
+import os
+import py_compile
+import socket
+import sys
+
+import pytest
+
+from tests.support.projects import Project, bank
+from txraft.user_code import further
+from txraft.user_code.fingerprint import code_of
+from txraft.user_code.further import MAX_NAMES, OTHERS, gather, source_of
+from txraft.user_code.survey import MAX_BYTES
+
+HERE = "import importlib, os, pathlib, pkgutil, shutil\nHERE = pathlib.Path(__file__).parent\n"
+READS = f"""{HERE}
+SCHEMA = pkgutil.get_data("shop", "schema.sql")
+PRICES = pathlib.Path("prices.json").read_text()
+SECRET = (HERE / ".env").read_text()
+importlib.import_module("shop." + "rules")
+"""
+SHOP = {
+    "shop/__init__.py": "def create_app():\n    from shop import web",
+    "shop/bank.py": bank("from acme.rates import fees", READS),
+    "shop/rules.py": "RULE = 1",
+    "shop/web.py": "PAGE = 1",
+    "shop/schema.sql": "",
+    "shop/.env": "",
+    "acme/rates/fees.py": "FEE = 3",
+    "prices.json": "3",
+}
+MIGRATION = "    @migration\n    def from_1(self, old: v1.shop.bank.Bank) -> None: ...\n"
+
+
+def hashes_of(machine):
+    source = source_of(machine)
+    assert (source.failure, source.stale) == ("", "")
+    return code_of(machine).further
+
+
+def test_further_files_are_the_same_on_each_host_and_ignore_what_cannot_matter(project, tmp_path, monkeypatch):
+    monkeypatch.chdir(project.directory)
+    first = hashes_of(project.load("shop.bank:Bank", SHOP))
+    assert [*first] == ["acme/rates/fees.py", "prices.json", "shop/__init__.py", "shop/rules.py", "shop/schema.sql"]
+    sys.path.remove(str(project.directory))
+    other = Project(tmp_path, monkeypatch, "elsewhere")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "prices.json").write_text("5")
+    edits = {"shop/rules.py": "RULE = 1  # one", "shop/web.py": "PAGE = 2", "shop/.env": "x"}
+    second = hashes_of(other.load("shop.bank:Bank", SHOP | edits))
+    assert [name for name in first | second if first.get(name) != second.get(name)] == ["prices.json"]
+
+
+def test_an_old_class_has_the_names_that_it_had_and_adds_none_to_the_new_one(project):
+    reads = HERE + "(HERE / '{}').read_text()\n"
+    files = {"shop/__init__.py": "A = 1", "shop/bank.py": bank(top=reads.format("old.sql")), "shop/old.sql": "1"}
+    before = hashes_of(project.load("shop.bank:Bank", files))
+    files = {f"v1/{name}": text for name, text in files.items()} | {"shop/new.sql": "2"}
+    files["shop/bank.py"] = bank(top=reads.format("new.sql") + "import v1.shop.bank", version=2) + MIGRATION
+    new, old = project.load("shop.bank:Bank", files), sys.modules["v1.shop.bank"].Bank
+    gather([(new, code_of(new)), (old, code_of(old))])
+    assert code_of(old).further == before
+    assert [*code_of(new).further] == ["shop/__init__.py", "shop/new.sql"]
+
+
+def test_a_module_beside_a_library_is_the_users(project, tmp_path, monkeypatch):
+    vendor = Project(tmp_path, monkeypatch, "vendor")
+    vendor.write({"fees.py": "A = 1", "lib.py": "B = 1", "lib-1.dist-info/RECORD": "lib.py,,"})
+    assert [*hashes_of(project.load("bank:Bank", {"bank.py": bank("import fees, lib")}))] == ["fees.py"]
+
+
+def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch):
+    monkeypatch.delattr(further, "survey")
+    assert hashes_of(project.load("bank:Bank", {"bank.py": bank(top="from decimal import Decimal")})) == {}
+
+
+def test_the_side_effects_of_an_import_happen_once(project):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        effects = f"""{HERE}
+import socket, sqlite3
+(HERE / "log").write_text("")
+(HERE / "log").read_text()
+shutil.rmtree(HERE / "cache")
+os.makedirs(HERE / "cache")
+os.replace(HERE / "new", HERE / "old")
+db = sqlite3.connect(HERE / "db")
+db.executescript("CREATE TABLE IF NOT EXISTS starts (a); INSERT INTO starts VALUES (1)")
+db.close()
+socket.create_connection({listener.getsockname()}).close()
+"""
+        machine = project.load("bank:Bank", {"bank.py": bank(top=effects), "cache/a": "", "new": ""})
+        listener.accept()[0].close()
+        project.write({"log": "a line", "cache/b/c": "", "new": "new"})
+        before = {path: path.is_file() and path.read_bytes() for path in project.directory.rglob("*")}
+        source = source_of(machine)
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+    assert {path: path.is_file() and path.read_bytes() for path in project.directory.rglob("*")} == before
+    assert (source.failure, source.files) == ("", []) and "uses the network" in source.warnings[0]
+
+
+def test_too_many_and_too_large_files_get_warnings(project):
+    files = {f"tables/{number}": "" for number in range(MAX_NAMES + 1)} | {"tables/huge": "x" * (MAX_BYTES + 1)}
+    reads = HERE + "for each in HERE.glob('tables/*'): each.read_bytes()"
+    machine = project.load("bank:Bank", files | {"bank.py": bank(top=reads)})
+    large, many = source_of(machine).warnings
+    assert "tables/huge" in large and OTHERS in many
+    assert len(code_of(machine).further) == MAX_NAMES + 1
+
+
+@pytest.mark.parametrize(
+    ("edits", "refused"),
+    [
+        ({"early.py": "RATE = 60"}, "early.py"),
+        ({"late.py": "def fee(): return 22"}, "late.py"),
+        ({"prices.json": "5"}, "prices.json"),
+        ({"early.py": "RATE = 30  # same", "late.py": "\ndef fee(): return 1", "prices.json": "3"}, ""),
+    ],
+)
+def test_a_file_that_changed_after_the_import_is_noticed(project, edits, refused):
+    top = HERE + "import early\nPRICES = (HERE / 'prices.json').read_text()\nPID = os.getpid()\nHOOKS = []"
+    files = {"early.py": "RATE = 30", "late.py": "def fee(): return 1", "prices.json": "3"}
+    machine = project.load("bank:Bank", files | {"bank.py": bank(top=top) + "import late"})
+    sys.modules["bank"].HOOKS.append("registered")
+    project.write(edits)
+    assert os.path.basename(source_of(machine).stale.partition(" has changed")[0]) == refused
+
+
+def test_stale_bytecode_is_noticed(project):
+    project.write({"bank.py": bank(top="RATE = 30")})
+    path = project.directory / "bank.py"
+    cached, before = py_compile.compile(path), path.stat()
+    project.write({"bank.py": bank(top="RATE = 60")})
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    project.forget()
+    assert f"delete {cached}" in source_of(__import__("bank").Bank).stale

@@ -1,0 +1,64 @@
+"""
+Notes which source this process has imported. Python forgets that, and a deployment may replace the files before the
+server starts, as under `gunicorn --preload`. `staleness` compares these notes with the files.
+
+Each program with txraft imports this module, so it imports next to nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import sys
+import time
+import types
+from typing import Any, NamedTuple
+
+STARTED_NS = time.time_ns()
+"""When txraft was imported. No machine is older."""
+
+
+class Note(NamedTuple):
+    """A module's file, soon after its import."""
+
+    spec: object
+    data: bytes
+    inode: int
+    time_ns: int
+
+
+_notes: dict[str, Note] = {}
+
+
+def globals_of(name: str) -> dict[str, Any]:
+    """Return the names in an imported module; empty if there is none. Unlike `vars`, this loads no lazy module."""
+    module = sys.modules.get(name)
+    return object.__getattribute__(module, "__dict__") if issubclass(type(module), types.ModuleType) else {}
+
+
+def take_notes(kind: type) -> None:
+    """Read the modules that may be the user's, once for each import. Call this while a machine's class is defined."""
+    top = str(kind.__module__).partition(".")[0]
+    is_importing = getattr(globals_of(kind.__module__).get("__spec__"), "_initializing", False)
+    if top == "txraft" or (note_of(kind.__module__) and not is_importing):
+        return
+    platform = tuple(os.path.dirname(each) + os.sep for each in (os.__file__, os.path.dirname(__file__)))
+    for name in [*sys.modules]:
+        space = globals_of(name)
+        if not isinstance(path := space.get("__file__"), str) or not path.endswith(".py") or note_of(name):
+            continue
+        if name.partition(".")[0] == top or not (path.startswith(platform) or "-packages/" in path):
+            with contextlib.suppress(OSError), io.FileIO(path) as file:
+                _notes[name] = Note(_import_of(name), file.readall(), os.fstat(file.fileno()).st_ino, time.time_ns())
+
+
+def note_of(name: str) -> Note | None:
+    """Return the note on a module's last import, or None."""
+    note = _notes.get(name)
+    return note if note is not None and note.spec is _import_of(name) else None
+
+
+def _import_of(name: str) -> object:
+    """Return an object that each import and each reload replaces."""
+    return globals_of(name).get("__spec__") or sys.modules.get(name)

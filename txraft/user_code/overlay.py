@@ -1,0 +1,274 @@
+"""
+Changes what a child process sees of the file system. A server's own process never uses this.
+
+A child imports the user's code once more. That code must find its old files at their old paths, and it mustn't truncate
+the server's log file. So a private directory lies over the real ones: its files come first, and all writes go there.
+
+This replaces Python's functions, and is no sandbox. A library in C that opens a file by itself gets the real one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import glob
+import importlib.util
+import io
+import os
+import posix
+import shutil
+import stat
+import sys
+import tempfile
+import types
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Self
+
+_MAX_COPIED_BYTES = 64 << 20
+"""A larger file that the code opens for writing, such as a log, seems empty."""
+_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_USERS = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2")
+"""The modules of Python that have the replaced functions."""
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether an absolute path is one of these directories, or lies in one."""
+    return any(f"{path}/".startswith(f"{each.rstrip('/')}/") for each in directories)
+
+
+def mode_of(path: str) -> int:
+    """Return the mode of a real file, or 0 if there is none."""
+    try:
+        return posix.stat(path).st_mode
+    except (OSError, ValueError):
+        return 0
+
+
+def read_real(path: str) -> bytes:
+    """Return the bytes of a real file. :raises OSError:"""
+    with io.FileIO(path) as file:
+        return file.readall()
+
+
+class Overlay:
+    """
+    The files of one process. Subclasses watch or change its reads.
+
+    :param scratch: an empty directory.
+    :param shared: directories in which the process really writes.
+    :ivar own: the paths that lead into the private directory, also after their files were deleted.
+    :ivar written: those of them that the code has changed.
+    """
+
+    def __init__(self, scratch: str, shared: Iterable[str] = ()) -> None:
+        self.own: set[str] = set()
+        self.written: set[str] = set()
+        self.nowhere = os.path.join(scratch, "nowhere")
+        self._scratch, self._shared = scratch, (scratch, "/dev", "/proc", *shared)
+        self._directories: set[str] = set()
+
+    def add(self, path: str, data: bytes) -> None:
+        """Let a path have these bytes."""
+        self.add_directory(os.path.dirname(path))
+        with io.BufferedWriter(io.FileIO(self.private(path), "w")) as file:
+            file.write(data)
+        self.own.add(path)
+
+    def add_directory(self, path: str) -> None:
+        """Let a directory exist."""
+        os.makedirs(self.private(path), exist_ok=True)
+        while path not in self._directories:
+            self._directories.add(path)
+            path = os.path.dirname(path)
+
+    def private(self, path: str) -> str:
+        """Return where the private directory has an absolute path."""
+        return f"{self._scratch}/files{path}"
+
+    def absolute(self, given: str) -> str:
+        """Return the path under which a file is known."""
+        return os.path.abspath(given)
+
+    def find(self, path: str, given: str, is_read: bool) -> str:
+        """Return the real file for a path that the code has `given`, to read it or only to look at it."""
+        if path in self.own or (path in self._directories and not mode_of(given)):
+            return self.private(path)
+        if os.path.basename(os.path.dirname(path)) == "__pycache__":
+            with contextlib.suppress(ValueError):
+                # Python then reads the source.
+                return self.nowhere if self.has_source(importlib.util.source_from_cache(path)) else given
+        # The directory before a ".." may be gone.
+        return path if os.pardir in given and not mode_of(given) else given
+
+    def has_source(self, path: str) -> bool:
+        """Return whether the bytecode of this Python file mustn't be used."""
+        return path in self.own
+
+    def names(self, path: str, given: str) -> list[str]:
+        """Return what a directory has. :raises OSError:"""
+        if path not in self._directories:
+            return posix.listdir(given)
+        real = posix.listdir(given) if stat.S_ISDIR(mode_of(given)) else []
+        private = posix.listdir(self.private(path))
+        present = [name for name in real if name in private or os.path.join(path, name) not in self.own]
+        return [*dict.fromkeys([*present, *private])]
+
+    def install(self) -> None:
+        """Replace Python's functions, for the rest of the process's life."""
+        sys.dont_write_bytecode = True
+        tempfile.tempdir = tempfile.mkdtemp(dir=self._scratch)
+        methods: dict[Any, Callable[..., Any]] = {open: self._open, os.open: self._os_open, os.mkdir: self._mkdir}
+        methods |= {os.listdir: self._listdir, os.scandir: self._scandir}
+        methods |= dict.fromkeys((os.stat, os.lstat, os.access), self._look)
+        methods |= dict.fromkeys((os.rename, os.replace), self._rename)
+        methods |= dict.fromkeys((os.link, os.symlink), self._link)
+        methods |= dict.fromkeys((os.remove, os.unlink, os.rmdir, os.truncate, os.chmod, os.utime), self._change)
+        with contextlib.suppress(ImportError):
+            methods[importlib.import_module("sqlite3").connect] = self._connect
+        for user in filter(None, [*map(sys.modules.get, _USERS), getattr(glob, "_StringGlobber", None)]):
+            for name in [*vars(user)]:
+                if isinstance(real := getattr(user, name), types.BuiltinFunctionType) and real in methods:
+                    # Like the real function, a bound method gets no `self` if a class stores it.
+                    setattr(user, name, types.MethodType(methods[real], real))
+
+    def _path_of(self, given: Any, dir_fd: int | None = None) -> str:
+        """Return the absolute path; empty for a descriptor, and for what isn't overlaid."""
+        if dir_fd is not None or not isinstance(given, str | bytes | os.PathLike) or not given:
+            return ""
+        path = self.absolute(os.fsdecode(given))
+        return "" if path not in self.own and is_below(path, self._shared) else path
+
+    def _to_read(self, given: Any, is_read: bool, dir_fd: int | None = None) -> Any:
+        path = self._path_of(given, dir_fd)
+        return self.find(path, os.fsdecode(given), is_read) if path else given
+
+    def _to_write(self, given: Any, dir_fd: int | None = None) -> Any:
+        if not (path := self._path_of(given, dir_fd)):
+            return given
+        self.written.add(path)
+        if path not in self.own:
+            self.add_directory(path if stat.S_ISDIR(mode := mode_of(path)) else os.path.dirname(path))
+            if mode and not stat.S_ISDIR(mode):
+                is_small = stat.S_ISREG(mode) and posix.stat(path).st_size <= _MAX_COPIED_BYTES
+                self.add(path, read_real(path) if is_small and posix.access(path, os.R_OK) else b"")
+            self.own.add(path)
+        return self.private(path)
+
+    def _open(self, real: Any, file: Any, mode: str = "r", *rest: Any, **named: Any) -> Any:
+        place = self._to_write(file) if {*mode} & {*"wax+"} else self._to_read(file, True)
+        opened = _call(real, file, place, mode, *rest, **named)
+        if place is not file:
+            binary = getattr(opened, "buffer", opened)
+            getattr(binary, "raw", binary).name = os.fspath(file)
+        return opened
+
+    def _os_open(self, real: Any, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Any:
+        place = self._to_write(path, dir_fd) if flags & _WRITING else self._to_read(path, True, dir_fd)
+        return _call(real, path, place, flags, mode, dir_fd=dir_fd)
+
+    def _connect(self, real: Any, database: Any, *rest: Any, **named: Any) -> Any:
+        name = os.fsdecode(database)
+        if name == ":memory:" or (name.startswith("file:") and any(each in name for each in ("memory", "mode=ro"))):
+            return real(database, *rest, **named)
+        if named.get("uri"):
+            name = name.removeprefix("file:").removeprefix("//").partition("?")[0]
+        if mode_of(name) and posix.stat(name).st_size > _MAX_COPIED_BYTES:
+            return real(f"file:{name}?mode=ro", *rest, **named | {"uri": True})
+        self._to_write(name and f"{name}-wal")
+        return real(self._to_write(name), *rest, **named)
+
+    def _look(self, real: Any, path: Any, *rest: Any, **named: Any) -> Any:
+        return _call(real, path, self._to_read(path, False, named.get("dir_fd")), *rest, **named)
+
+    def _change(self, real: Any, path: Any, *rest: Any, **named: Any) -> None:
+        # `shutil.rmtree` uses descriptors, which may be those of real directories.
+        if (dir_fd := named.get("dir_fd")) is None or self._is_shared(dir_fd):
+            place = self._to_write(path, dir_fd)
+            _call(shutil.rmtree if real is posix.rmdir and place is not path else real, path, place, *rest, **named)
+
+    def _is_shared(self, descriptor: int) -> bool:
+        try:
+            return is_below(os.readlink(f"/proc/self/fd/{descriptor}"), map(os.path.realpath, self._shared))
+        except OSError:
+            return False
+
+    def _mkdir(self, real: Any, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        if self._path_of(path, dir_fd) and os.path.exists(path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), os.fspath(path))
+        _call(real, path, self._to_write(path, dir_fd), mode, dir_fd=dir_fd)
+        if made := self._path_of(path, dir_fd):
+            self.add_directory(made)
+
+    def _rename(self, real: Any, src: Any, dst: Any, **named: Any) -> None:
+        real(self._to_write(src), self._to_write(dst), **named)
+
+    def _link(self, real: Any, src: Any, dst: Any, *rest: Any, **named: Any) -> None:
+        # A link to a real file would let a write through.
+        is_near = real is posix.symlink and not os.path.isabs(src)
+        real(src if is_near else self._to_write(src), self._to_write(dst), *rest, **named)
+
+    def _listdir(self, real: Any, path: Any = None) -> Any:
+        given = os.curdir if path is None else path
+        if not (found := self._path_of(given)):
+            return real(given)
+        names = self.names(found, os.fsdecode(given))
+        return [*map(os.fsencode, names)] if isinstance(os.fspath(given), bytes) else names
+
+    def _scandir(self, real: Any, path: Any = None) -> Any:
+        given = os.curdir if path is None else path
+        return _Entries(_Entry(given, name) for name in os.listdir(given)) if self._path_of(given) else real(given)
+
+
+def _call(real: Any, given: Any, place: Any, /, *rest: Any, **named: Any) -> Any:
+    """Call a function with another path. An error names the given one, since its text may become a result."""
+    try:
+        return real(place, *rest, **named)
+    except OSError as error:
+        if place is not given:
+            error.filename = os.fspath(given)
+        raise
+
+
+class _Entry:
+    """An `os.DirEntry`."""
+
+    def __init__(self, directory: Any, name: Any) -> None:
+        self.name, self.path = name, os.path.join(directory, name)
+        self.stat = functools.partial(os.stat, self.path)
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isdir(self.path) and (follow_symlinks or not self.is_symlink())
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isfile(self.path) and (follow_symlinks or not self.is_symlink())
+
+    def is_symlink(self) -> bool:
+        return os.path.islink(self.path)
+
+    def is_junction(self) -> bool:
+        return False
+
+    def inode(self) -> int:
+        return os.lstat(self.path).st_ino
+
+
+class _Entries(Iterator[_Entry]):
+    """The result of `os.scandir`."""
+
+    def __init__(self, entries: Iterator[_Entry]) -> None:
+        self._entries = entries
+
+    def __next__(self) -> _Entry:
+        return next(self._entries)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def close(self, *_: object) -> None:
+        self._entries = iter(())
+
+    __exit__ = close

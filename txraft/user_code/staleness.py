@@ -1,0 +1,109 @@
+"""
+Tells whether this process runs other code than its files have.
+
+Such a server must not start. It would apply entries with the old code under the name of the new one, and a replay would
+give other results. A file that was only touched, or got a comment, is no reason to refuse.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import decimal
+import hashlib
+import os
+import types
+import warnings
+from collections.abc import Iterable, Iterator
+from importlib.machinery import SourceFileLoader
+from typing import Any
+
+from txraft.user_code.fingerprint import Module, hash_of_source
+from txraft.user_code.loaded import STARTED_NS, globals_of, note_of
+
+_SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
+_MAX_DEPTH = 6
+
+
+def why_stale(module: Module) -> str:
+    """Return why these bytes aren't the ones that this process has imported; empty if nothing shows that."""
+    space, note = globals_of(module.name), note_of(module.name)
+    if os.path.abspath(space.get("__file__") or "") != module.path:
+        return ""
+    if note and note.data != module.data and hash_of_source(note.data) != hash_of_source(module.data):
+        return replaced(module.path)
+    # Other loaders, such as pytest's, change the code on purpose.
+    if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(space.get("__cached__") or ""):
+        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
+            fresh = loader.source_to_code(loader.get_data(loader.path), loader.path)
+            if (cached := loader.get_code(loader.name)) != fresh and _text_of(cached) != _text_of(fresh):
+                return (
+                    f"Python runs stale bytecode for {module.path}, as after an edit that keeps a file's size and "
+                    f"time; delete {space['__cached__']}, and restart the program"
+                )
+    return ""
+
+
+def replaced(path: str) -> str:
+    """Return the refusal for a file."""
+    return (
+        f"{path} has changed since this process imported the state machine, so it would run the old code under the "
+        "name of the new one; restart the whole program, with gunicorn --preload also its master"
+    )
+
+
+def may_be_newer(path: str, root: Module) -> bool:
+    """Return whether a file was touched after the import of the machine's module, or that module was swapped."""
+    note = note_of(root.name)
+    while not os.path.exists(path):
+        # It is in a zip file, or was deleted.
+        path = os.path.dirname(path)
+    try:
+        is_swapped = note is not None and os.stat(root.path).st_ino != note.inode
+        # The clock of file systems lags by some milliseconds.
+        return is_swapped or os.stat(path).st_ctime_ns > (note.time_ns if note else STARTED_NS) - 10_000_000
+    except OSError:
+        return True
+
+
+def values_of(name: str) -> dict[str, str]:
+    """
+    Return a hash of each constant and function of an imported module, to compare it with a fresh import.
+
+    This leaves out None and empty containers, which a program often fills after the import.
+    """
+    space, hashes = globals_of(name), {}
+    is_rewritten = type(space.get("__loader__")).__module__.startswith(("_pytest", "typeguard", "beartype"))
+    for key, value in _members([*space.items()] if not is_rewritten else (), name, ""):
+        with contextlib.suppress(Exception):
+            if text := _text_of(value):
+                hashes[key] = hashlib.sha256(text.encode()).hexdigest()
+    return hashes
+
+
+def _members(items: Iterable[tuple[str, Any]], module: str, prefix: str) -> Iterator[tuple[str, Any]]:
+    for key, value in items:
+        if issubclass(type(value), type) and value.__module__ == module and not prefix:
+            yield from _members([*vars(value).items()], module, f"{key}.")
+        elif type(value) is types.FunctionType:
+            yield f"{prefix}{key} {value.__code__.co_qualname}", (value.__code__, value.__defaults__)
+        elif not key.startswith("__"):
+            yield prefix + key, value
+
+
+def _text_of(value: Any, depth: int = 0) -> str:
+    """Return a text that is the same in each process. It lacks line numbers, paths, and the objects of libraries."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return "/" if kind is str and os.path.isabs(value) else ascii(value)
+    if kind is types.CodeType:
+        texts = [ascii(each) if type(each) is str else _text_of(each) for each in value.co_consts]
+        return ascii([value.co_code, value.co_names, value.co_varnames]) + ",".join(texts)
+    if issubclass(kind, dict):
+        value = value.items()
+    elif fields := getattr(kind, "__match_args__", None):
+        value = [getattr(value, name) for name in fields]
+    elif not issubclass(kind, list | tuple | set | frozenset):
+        return ""
+    texts = [f"({_text_of(each, depth + 1)})" for each in value] if depth < _MAX_DEPTH else []
+    return "".join(sorted(texts) if issubclass(kind, set | frozenset) else texts)
