@@ -1,0 +1,236 @@
+"""Projects with data files, several packages and libraries are deployed. tests/rig/projects.py draws more of them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import attrs
+import pytest
+
+from tests.support.rollouts import KEPT, SCHEMA, Cluster, Outcome, Release, installed, program, shop
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+SOAK = pytest.mark.soak
+REFUSED = Outcome({"refused"}, [])
+TEA = 'price = PRICES["tea"]'
+BESIDE = (
+    'FILE = Path(__file__).with_name("prices.json")\nPRICES = json.loads(FILE.read_text()) if FILE.exists() else {}'
+)
+WITH_PRICES = Release({"app/shop.py": shop(TEA, BESIDE), "app/prices.json": '{"tea": 3}'})
+DEARER = {"app/prices.json": '{"tea": 5}'}
+WITH_SCHEMA = Release({"app/shop.py": shop(sql=True), "app/schema.sql": SCHEMA})
+WITH_RATES = Release({"app/shop.py": shop("price = rates.PRICE", "import rates")})
+
+
+def rates(version, price):
+    return installed("rates", version, {"rates/__init__.py": f"PRICE = {price}"})
+
+
+@pytest.fixture
+def start(tmp_path, stack):
+    def start(release, size):
+        cluster = Cluster(tmp_path, stack, release, size)
+        stack.callback(lambda: print(cluster.logs()))
+        return cluster
+
+    return start
+
+
+@pytest.fixture
+def running(start):
+    """Return a healthy cluster that has acknowledged some orders."""
+
+    def running(release, size):
+        cluster = start(release, size)
+        assert cluster.outcome() == KEPT
+        assert None not in cluster.order()
+        return cluster
+
+    return running
+
+
+def assert_deployed(cluster, price):
+    """Each order is kept, there was no alarm, and new orders have this price."""
+    assert cluster.outcome() == KEPT
+    assert cluster.order() == {str(price)}
+    assert not cluster.logged_alarms()
+
+
+# Data files
+
+
+def test_a_file_that_is_read_only_if_it_exists_is_there_for_the_replay(running):
+    cluster = running(WITH_PRICES, 3)
+    cluster.midway(WITH_PRICES.edited())
+    assert_deployed(cluster, 3)
+
+
+def test_old_orders_keep_the_prices_of_the_old_file_in_the_working_directory(running):
+    old = WITH_PRICES.changed({"app/shop.py": shop(TEA, 'PRICES = json.load(open("prices.json"))')})
+    cluster = running(old, 3)
+    cluster.midway(old.edited().changed(DEARER))
+    assert_deployed(cluster, 5)
+
+
+def test_a_command_that_reads_a_file_above_its_module_loses_no_order(running):
+    body = 'price = (Path(__file__).parents[1] / "price.txt").read_text()'
+    old = Release({"app/shop.py": shop(body), "price.txt": "3"})
+    cluster = running(old, 1)
+    cluster.rolling_restart(old)
+    cluster.crash(old.edited())
+    if cluster.outcome() == REFUSED:
+        cluster.hosts[0].start(old)
+        cluster.rolling_restart(old.edited())
+    assert cluster.outcome() == KEPT
+
+
+def test_a_change_of_only_a_data_file_is_a_deployment(running):
+    cluster = running(WITH_PRICES, 3)
+    cluster.rolling_restart(WITH_PRICES.changed(DEARER))
+    assert_deployed(cluster, 5)
+
+
+def test_a_schema_file_gets_a_table_that_a_command_fills(running):
+    source = shop("price = 5", after='self.db.execute("INSERT INTO audit VALUES (1)")', members="version = 2", sql=True)
+    cluster = running(WITH_SCHEMA, 3)
+    cluster.rolling_restart(Release({"app/shop.py": source, "app/schema.sql": SCHEMA + "CREATE TABLE audit (n INT);"}))
+    assert_deployed(cluster, 5)
+
+
+@SOAK
+def test_an_unchanged_schema_file_is_there_for_the_replay(running):
+    cluster = running(WITH_SCHEMA, 3)
+    cluster.midway(WITH_SCHEMA.changed({"app/shop.py": shop("price = 5", sql=True)}))
+    assert_deployed(cluster, 5)
+
+
+@pytest.mark.parametrize("name", ["shop.log", pytest.param("logs/shop.log", marks=SOAK)])
+def test_a_module_may_open_a_log_file_beside_itself(running, name):
+    top = "import logging\nLOG = logging.Logger('shop')\n"
+    top += f"LOG.addHandler(logging.FileHandler(Path(__file__).parent / {name!r}))"
+    old, new = (
+        Release({"app/shop.py": shop(f"price = {price}", top, after="LOG.info(name)"), f"app/{name}": ""})
+        for price in (3, 5)
+    )
+    cluster = running(old, 1)
+    cluster.crash(new)
+    assert_deployed(cluster, 5)
+
+
+# Modules
+
+
+def test_orders_survive_a_pause_of_the_old_server_if_the_program_fills_a_registry(running):
+    files = {"app/shop.py": shop('price = RULES["tea"]()', "RULES = {}"), "app/main.py": program("import rules")}
+    old = Release(files | {"app/rules.py": 'import shop\nshop.RULES["tea"] = lambda: 3'})
+    cluster = running(old, 3)
+    cluster.midway_with_a_pause(old.edited())
+    assert_deployed(cluster, 3)
+
+
+def test_new_code_that_reorders_a_dict_leaves_the_order_that_clients_were_told(running):
+    cluster = running(Release({"app/shop.py": shop()}), 3)
+    # Only the old code gets orders, since the new code would reorder the book by right.
+    cluster.traffic = lambda: cluster.hosts[-1].serves() and cluster.order()
+    reorder = "self.orders = dict(sorted(self.orders.items(), reverse=True))"
+    cluster.rolling_restart(Release({"app/shop.py": shop(after=reorder)}))
+    assert cluster.outcome() == KEPT
+    assert not cluster.logged_alarms()
+
+
+@pytest.mark.parametrize(
+    ("files", "path"),
+    [
+        ({"app/shop.py": shop("from acme.rates import fees\nprice = fees.PRICE")}, "app/acme/rates/fees.py"),
+        (WITH_RATES.files | installed("other", "1.0", {"other.py": ""}, "src"), "src/rates.py"),
+        pytest.param(WITH_RATES.files | installed("other", "1.0", {"other.py": ""}, "app"), "app/rates.py", marks=SOAK),
+    ],
+    ids=["without __init__", "beside a dist-info", "beside a dist-info and the class"],
+)
+def test_a_module_of_the_user_is_code_wherever_it_lies(running, files, path):
+    cluster = running(Release(files | {path: "PRICE = 3"}), 1)
+    cluster.crash(Release(files | {path: "PRICE = 50"}))
+    assert_deployed(cluster, 50)
+
+
+@pytest.mark.parametrize(
+    ("old", "name", "text"),
+    [
+        (Release({"app/shop.py": shop()}), "shop.py", shop("price = 50")),
+        pytest.param(WITH_RATES.changed({"app/rates.py": "PRICE = 3"}), "rates.py", "PRICE = 50", marks=SOAK),
+        pytest.param(WITH_PRICES, "prices.json", '{"tea": 50}', marks=SOAK),
+    ],
+    ids=["the class", "a module", "a data file"],
+)
+def test_a_file_that_is_replaced_between_the_import_and_serve_does_not_pass_for_what_runs(start, old, name, text):
+    old = old.changed({"app/next": text, "app/main.py": program(f'os.replace("next", "{name}")')})
+    new = old.changed({"app/main.py": program()})
+    cluster = start(old, 1)
+    if cluster.outcome() == REFUSED:
+        assert name in cluster.logs()
+        cluster.hosts[0].start(new)
+    cluster.crash(new)
+    assert cluster.outcome() == KEPT
+    assert cluster.order() == {"50"}
+
+
+@pytest.mark.parametrize("is_edited_again", [True, pytest.param(False, marks=SOAK)])
+def test_stale_bytecode_does_not_pass_for_the_source(running, is_edited_again):
+    old, new = (Release({"app/shop.py": shop(f"price = {price}")}) for price in (30, 60))
+    cluster = running(old, 1)
+    [host] = cluster.hosts
+    path = host.directory / "app" / "shop.py"
+    before = path.stat()
+    host.stop()
+    host.install(new)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    host.start()
+    outcome = cluster.outcome()
+    shutil.rmtree(path.with_name("__pycache__"))
+    if outcome == REFUSED:
+        host.start()
+    cluster.crash(new.edited() if is_edited_again else new)
+    assert cluster.outcome() == KEPT
+    assert cluster.order() == {"60"}
+
+
+# Libraries and Python
+
+
+@pytest.mark.parametrize("event", ["crash", pytest.param("rolling_restart", marks=SOAK)])
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"], ids=["the same number", "two dist-infos"])
+def test_a_changed_library_is_noticed_whatever_its_metadata_says(running, version, event):
+    old = WITH_RATES.changed(rates("0.1.0", 3))
+    cluster = running(old, 1 if event == "crash" else 3)
+    getattr(cluster, event)(old.changed(rates(version, 5)))
+    if event == "crash":
+        assert cluster.outcome().alarms == {"past_changed"}
+        assert any("rates" in line for line in cluster.logged_alarms())
+    else:
+        assert_deployed(cluster, 5)
+
+
+def test_the_new_image_may_lack_a_library_that_only_the_old_code_imports(running):
+    cluster = running(WITH_RATES.changed(rates("1.0", 3)), 3)
+    cluster.midway(Release({"app/shop.py": shop("price = 3")}))
+    assert cluster.outcome() in (KEPT, Outcome({"past_changed"}, []))
+    assert cluster.order() == {"3"}
+
+
+@SOAK
+def test_without_that_library_new_code_that_refuses_the_old_orders_serves_nothing(running):
+    cluster = running(WITH_RATES.changed(rates("1.0", 3)), 3)
+    cluster.midway(Release({"app/shop.py": shop("price = 0")}))
+    assert cluster.outcome(may_refuse=True) == Outcome({"past_unconfirmed"}, [])
+
+
+@SOAK
+@pytest.mark.skipif("TXRAFT_TEST_NEWER_PYTHON" not in os.environ, reason="TXRAFT_TEST_NEWER_PYTHON isn't set")
+def test_a_newer_python_is_a_deployment(running):
+    """The variable names a Python from 3.12 on that has txraft's requirements. Its `sum` is more exact than 3.11's."""
+    old = Release({"app/shop.py": shop("price = sum([0.1] * 10)")})
+    cluster = running(old, 3)
+    cluster.rolling_restart(attrs.evolve(old, python=os.environ["TXRAFT_TEST_NEWER_PYTHON"]))
+    assert_deployed(cluster, 1.0)
