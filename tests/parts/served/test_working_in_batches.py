@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from tests.support.processes import wait_until
-from tests.support.served_parts import fill, (
+from tests.support.served_parts import (
     DAY,
     Shop,
     SlowAnswers,
     attempts,
     counts,
+    fill,
     spoil_calls,
 )
 from txraft.errors import Unavailable
