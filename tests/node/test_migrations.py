@@ -352,7 +352,7 @@ def one_fault(world, rng):
 PHASES = {
     "appended": lambda world: any(node.upgrades.holds_commands for node in world.cluster.running()),
     "pending": lambda world: all(replica.switching.pending_index for replica in world.replicas()),
-    "computed": lambda world: any(node.migrations._sent[1].digest for node in world.cluster.running()),
+    "computed": lambda world: any(node.migrations._sent.digest for node in world.cluster.running()),
     "decided": lambda world: any(
         node.migrations._pending[0] and node.upgrades._awaits_own_entry() for node in world.cluster.running()
     ),
