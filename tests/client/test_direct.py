@@ -119,6 +119,8 @@ def test_a_server_that_seems_ready_and_refuses_does_not_keep_the_calls_from_the_
     program = Program(leads=False)
     program.client.protocol.home = lambda: f"{program.own_id}:1"
     program.node._server.is_quarantined = True
+    # Otherwise, it would pass the calls on.
+    program.node.typed_tunnels.is_too_old = lambda peer_id: True
     program.deposit()
     assert program.results() == [1]
 

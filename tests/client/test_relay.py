@@ -9,7 +9,7 @@ from txraft.client import stale
 from txraft.client.driver import news_of, result_of
 from txraft.core.levels import Level
 from txraft.core.messages import Report
-from txraft.errors import NotAllowed, Refusal, Unavailable
+from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, Unavailable
 from txraft.node.requests.tunnels import TYPED_FRAME
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, UserChange
@@ -119,13 +119,16 @@ def test_each_command_counts_once_although_the_tunnel_breaks(seed):
 
 def test_a_command_without_a_reply_has_an_unknown_outcome():
     site = Site()
-    client = site.client(["balancer"], 15)
+    client = site.client(["balancer"], 5)
     site.call(SELL, 1, 1, client=client)
     site.lose_frames(site.leader, lambda: True)
     outcomes = []
     client.call(SELL, (2, 1), {}, outcomes.append)
+    site.wait(lambda: 2 in site.cluster.servers["s1"].machine.machine.receipts)
+    site.node("s1").typed_tunnels._opened[site.leader].close()
+    site.node("s1").typed_tunnels.is_too_old = lambda peer_id: True
     site.wait(lambda: outcomes)
-    assert type(outcomes[0]).__name__ == "OutcomeUnknown"
+    assert isinstance(outcomes[0], OutcomeUnknown)
 
 
 def test_a_command_that_never_left_the_standby_is_known_to_have_done_nothing():

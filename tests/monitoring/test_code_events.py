@@ -2,7 +2,7 @@
 
 import attrs
 
-from tests.support.simulated_deployments import World
+from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
@@ -27,11 +27,11 @@ class Monitored(World):
 
 def test_each_switch_is_one_event_also_if_only_a_library_has_changed(monkeypatch):
     old, new = (code_of(each.Till).fingerprint for each in (first, capped))
+    show_code(monkeypatch)
+    shown, releases = Witness.code.fget, {old: "till 1.0", new: "till 1.1"}
 
     def installed(witness):
-        code, releases = witness._machine.code, {old: "till 1.0", new: "till 1.1"}
-        libraries = getattr(witness._machine, "libraries", {})
-        return attrs.evolve(code, libraries=libraries, release=releases[code.fingerprint])
+        return attrs.evolve(code := shown(witness), release=releases[code.fingerprint])
 
     monkeypatch.setattr(Witness, "code", property(installed))
     world = Monitored()
