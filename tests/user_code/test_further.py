@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.support.projects import Project, bank
+from txraft.typed.plugin import TypedPlugin
 from txraft.user_code import further
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.further import MAX_NAMES, OTHERS, gather, source_of
@@ -126,6 +127,16 @@ def test_a_file_that_changed_after_the_import_is_noticed(project, edits, refused
     sys.modules["bank"].HOOKS.append("registered")
     project.write(edits)
     assert os.path.basename(source_of(machine).stale.partition(" has changed")[0]) == refused
+
+
+@pytest.mark.parametrize("column", ["a", "b"])
+def test_a_schema_that_changed_after_the_import_is_noticed(project, column):
+    source = bank(top=HERE + "from txraft.parts import Database")
+    source += "    db: Database = Database((HERE / 'schema.sql').read_text())"
+    machine = project.load("bank:Bank", {"bank.py": source, "schema.sql": "CREATE TABLE t (a TEXT)"})
+    TypedPlugin(machine).build({})
+    project.write({"schema.sql": f"CREATE TABLE t ({column} TEXT)"})
+    assert bool(source_of(machine).stale) == (column == "b")
 
 
 def test_stale_bytecode_is_noticed(project):

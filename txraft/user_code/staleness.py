@@ -22,7 +22,7 @@ from txraft.user_code.fingerprint import Module, hash_of_source
 from txraft.user_code.loaded import STARTED_NS, globals_of, note_of
 
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
-_MAX_DEPTH = 6
+_MAX_DEPTH = 8
 
 
 def why_stale(module: Module) -> str:
@@ -103,6 +103,9 @@ def _text_of(value: Any, depth: int = 0) -> str:
         value = value.items()
     elif fields := getattr(kind, "__match_args__", None):
         value = [getattr(value, name) for name in fields]
+    elif (kind.__module__.startswith("txraft.") or note_of(kind.__module__)) and hasattr(value, "__dict__"):
+        # Such as the `Database` that has the text of a schema.
+        value = vars(value).items()
     elif not issubclass(kind, list | tuple | set | frozenset):
         return ""
     texts = [f"({_text_of(each, depth + 1)})" for each in value] if depth < _MAX_DEPTH else []

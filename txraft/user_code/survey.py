@@ -110,6 +110,9 @@ def survey(request: Request) -> Findings:
                 return msgspec.msgpack.decode(pathlib.Path(scratch, "findings").read_bytes(), type=Findings)
     except (OSError, UnicodeError, ChildFailed) as error:
         return Findings(failure=f"Python can't be started: {error}")
+    except subprocess.TimeoutExpired:
+        # The import has replaced the child's alarm.
+        status = -signal.SIGALRM
     if status == -signal.SIGALRM:
         return Findings(failure=f"it showed no progress for {SILENCE_S:g} s while it was imported")
     return Findings(failure=f"its process ended with exit status {status} while it was imported")
@@ -125,7 +128,9 @@ def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:
 
 def _run(command: list[str]) -> int:
     null = subprocess.DEVNULL
-    return subprocess.call(command, stdin=null, stdout=null, stderr=null, start_new_session=True)
+    return subprocess.call(
+        command, stdin=null, stdout=null, stderr=null, start_new_session=True, timeout=20 * SILENCE_S
+    )
 
 
 def search_path() -> list[str]:

@@ -64,7 +64,7 @@ def main() -> NoReturn:
     try:
         surveyor.build()
     except BaseException as error:
-        surveyor.finish(f"it raised {type(error).__name__} while it was imported: {error}")
+        surveyor.finish(f"it raised {type(error).__name__} while it was imported: {error}".removesuffix(": "))
     surveyor.finish()
 
 
@@ -95,7 +95,11 @@ class _Surveyor(Overlay):
         for fingerprint, reference in self._request.machines.items():
             machine = resolve(reference)
             with self.reading(fingerprint):
-                machine() if self._request.options is None else machine.build(self._request.options)
+                if self._request.options is not None:
+                    machine.build(self._request.options)
+                elif isinstance(machine, type):
+                    # Only `txraft.typed` can build a class with type arguments.
+                    machine()
 
     @contextlib.contextmanager
     def reading(self, reader: str) -> Iterator[None]:
