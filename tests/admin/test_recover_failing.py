@@ -10,6 +10,7 @@ import sys
 import time
 
 import attrs
+import msgspec
 import pytest
 from zope.interface import implementer
 
@@ -25,8 +26,10 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
+from txraft.node.outcomes import Note
 from txraft.sessions.comparisons import Check, Report, encode
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
+from txraft.storage.outcome_file import OutcomeFile
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
 from txraft.typed.calls.methods import encode_call
@@ -316,6 +319,27 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
     assert "Entries 1 to 4, except for 3, will be committed" in shown
     recovered = real_store(config).open()
     assert [text for _, _, text in entries(recovered.runs)][1:4] == [b"1", b"", b"2"]
+
+
+@pytest.mark.parametrize(
+    ("slot", "other", "is_kept"),
+    [
+        (0, {}, True),
+        (1, {"index": 9}, True),
+        (0, {"index": 2}, False),
+        (0, {"term": 2}, False),
+        (0, {"cluster_id": "x"}, False),
+    ],
+)
+def test_a_note_of_outcomes_protects_the_entries_of_its_own_log(config, monkeypatch, capsys, slot, other, is_kept):
+    write_log(config, ["1", "bad"])
+    with contextlib.closing(real_store(config)) as store:
+        note = msgspec.structs.replace(Note(store.open().identity.cluster_id, 1, 3, {}), **other)
+    with contextlib.closing(OutcomeFile(store._data_dir)) as file:
+        file.write(slot, msgspec.msgpack.encode(note))
+    monkeypatch.setattr("sys.stdin", io.StringIO("blue\n"))
+    assert main(["recover", "--config", str(config), "--skip-failing"]) == is_kept
+    assert ("has noted its outcomes" in capsys.readouterr().err) == is_kept
 
 
 @pytest.mark.parametrize("text", ["0", "x", "5-3", "3-", "1.5"])

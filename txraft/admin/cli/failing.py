@@ -27,6 +27,7 @@ from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
+from txraft.node.outcomes import Note
 from txraft.node.state import State, prepare
 from txraft.seams import ISnapshotStore, Recovered
 from txraft.sessions.comparisons import Report, decode
@@ -60,6 +61,7 @@ def failing_entries(
     build: Callable[[], IStateMachine],
     named: Sequence[range] = (),
     tell: Callable[[str], object] = lambda sentence: None,
+    notes: Sequence[Note] = (),
 ) -> dict[int, str]:
     """
     Apply the log, and return why the state machine fails, by the index of the entry. Empty if it doesn't fail.
@@ -70,10 +72,11 @@ def failing_entries(
     :param build: returns a new state machine.
     :param named: the entries that hang, as the operator says. They are applied like all others.
     :param tell: gets a sentence about each other entry that takes long.
+    :param notes: those in the data directory. They may be about another log.
     :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or also without a command, or
         can't be restored. Or a named entry isn't in the log. Or a server has applied a named or failing entry.
     """
-    applied_index, proof = max(_proofs(recovered), default=(0, ""))
+    applied_index, proof = max(_proofs(recovered, notes), default=(0, ""))
     _require_unapplied(recovered, named, applied_index, proof)
     found: dict[int, str] = {}
     patience = _Patience(recovered.runs, named, applied_index, tell)
@@ -99,7 +102,7 @@ def failing_entries(
     return found
 
 
-def _proofs(recovered: Recovered) -> Iterator[tuple[int, str]]:
+def _proofs(recovered: Recovered, notes: Sequence[Note]) -> Iterator[tuple[int, str]]:
     """
     Yield indexes up to which a server has applied the log. Each comes with words that "has applied" can follow.
 
@@ -111,6 +114,11 @@ def _proofs(recovered: Recovered) -> Iterator[tuple[int, str]]:
         yield index, f"this server has a snapshot at entry {index}, so it"
     unused_sessions = set()
     for run in recovered.runs:
+        for note in notes:
+            is_of_term = (note.cluster_id, note.term) == (recovered.identity.cluster_id, run.term)
+            if is_of_term and note.index >= run.first_index:
+                index = min(note.index, run.last_index)
+                yield index, f"a server has noted its outcomes at entry {note.index}, so it"
         for index, data in enumerate(run.commands, run.first_index):
             if run.kind is EntryKind.CHECK and isinstance(report := decode(data), Report) and report.digests:
                 yield report.index, f"{report.server_id} has reported a digest at entry {report.index}, so it"
