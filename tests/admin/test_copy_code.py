@@ -1,13 +1,18 @@
 """`raftctl copy-code`, whose copy must go on working when the original files change."""
 
+import builtins
+import os
+import shutil
 import sys
 
 import pytest
 
-from tests.support.projects import Project, bank
+from tests.support.projects import Project, bank, in_asyncio, replay_all
 from tests.support.typed_log import Log
 from txraft.admin.cli.raftctl import main
+from txraft.typed.model.stores import fingerprinted
 from txraft.user_code.fingerprint import code_of, fingerprint_of
+from txraft.user_code.further import gather, source_of
 
 
 @pytest.fixture
@@ -22,6 +27,15 @@ def project(tmp_path, monkeypatch):
 
 def adding(expression, top):
     return bank(f"self.total += {expression}", top)
+
+
+def whole_code(machine):
+    assert not source_of(machine).failure
+    return fingerprinted(machine)
+
+
+def migrating(source, old):
+    return f"{source}    @migration\n    def from_old(self, old: {old}.Bank) -> None:\n        pass\n"
 
 
 SEVERAL = {
@@ -54,23 +68,23 @@ PACKAGE = {
     ids=["one file", "several modules", "a package", "into a package"],
 )
 def test_the_copy_has_the_same_fingerprint_and_needs_no_original(project, capsys, files, words, name, made):
-    before = code_of(project.load(words[0], files))
+    before = whole_code(project.load(words[0], files))
     assert main(["copy-code", *words]) == 0
     assert f"old: {name.rpartition('.')[2]}.Bank) -> None" in capsys.readouterr().out
     assert (project.directory / made).exists()
     copy = project.load(f"{name}:Bank", dict.fromkeys(files, ""))
-    after = code_of(copy)
+    after = whole_code(copy)
+    assert after.further == before.further
     assert after.fingerprint == before.fingerprint == fingerprint_of(after.recipe, after.files)
     assert copy().add(0) == 7
 
 
-def test_what_only_a_migration_imports_stays_where_it_is(project, capsys):
+def test_what_only_a_migration_imports_stays_where_it_is(project):
     method = "    @migration\n    def from_1(self, old: first.Bank) -> None:\n        pass\n"
     source = bank("self.total += rates.RATE", "from . import first, rates", version=2) + method
     files = {"shop/__init__.py": "import json", "shop/first.py": bank(), "shop/rates.py": "RATE = 1"}
     project.load("shop.bank:Bank", files | {"shop/bank.py": source})
-    assert main(["copy-code", "shop.bank:Bank", "shop_v1"]) == 0
-    assert "note: the copy of shop/__init__.py is empty" in capsys.readouterr().out
+    assert main(["copy-code", "shop.bank:Bank", "shop_v1", "--keep-migrations"]) == 0
     project.load("shop_v1:Bank")
     assert sys.modules["shop_v1.shop.bank"].first.__name__ == "shop.first"
 
@@ -131,3 +145,136 @@ def test_a_new_client_gets_its_own_exceptions_from_the_copy(project):
     new = project.load("bank:Bank", {"bank.py": bank("raise faults.Overdrawn", "import bank_v1, faults", 2) + method})
     with pytest.raises(sys.modules["faults"].Overdrawn):
         Log(new, old).call(new.add, 1)
+
+
+def test_a_class_with_a_database_has_the_fingerprint_that_a_server_shows(project, capsys):
+    source = bank(top="from txraft.parts import Database") + '    db: Database = Database("CREATE TABLE a (b)")\n'
+    machine = project.load("bank:Bank", {"bank.py": source})
+    assert main(["copy-code", "bank:Bank"]) == 0
+    assert f"the same fingerprint, {Log(machine).replica.code.fingerprint}." in capsys.readouterr().out
+
+
+def test_a_second_copy_does_not_need_the_first(project, capsys):
+    source = migrating(bank("self.total += math.floor(7.5)", "import math, bank_v1", 2), "bank_v1")
+    before = code_of(project.load("bank:Bank", {"bank.py": source, "bank_v1.py": bank(), "bank_v2.py": ""}))
+    project.write({"bank_v2.py": None})
+    assert main(["copy-code", "bank:Bank"]) == 0
+    assert "the copy lacks Bank.from_old" in capsys.readouterr().out
+    copy = project.load("bank_v2:Bank", {"bank_v1.py": None})
+    assert (code_of(copy), copy().add(0)) == (before, 7)
+
+
+def test_the_copy_of_an_installed_wheel_lands_in_the_package_of_its_project(project, tmp_path, monkeypatch, capsys):
+    files = {"shop/__init__.py": "", "shop/bank.py": bank()}
+    project.write({f"src/{name}": text for name, text in files.items()})
+    project.write({"pyproject.toml": '[tool.setuptools]\npackages = ["shop"]'})
+    Project(tmp_path, monkeypatch, "site-packages").write(files)
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    shown = capsys.readouterr().out
+    assert "from shop import bank_v1" in shown and "to src/shop/bank.py" in shown and "lists the packages" in shown
+    assert [*tmp_path.rglob("*_v1")] == [project.directory / "src/shop/bank_v1"]
+    project.write(files)
+
+
+READING = """
+import glob, importlib.metadata, os, pathlib, pkgutil, runpy, threading
+from importlib.resources import files
+from shop.registry import NAMES
+HERE = pathlib.Path(__file__).resolve().parent
+READ = [
+    (files("shop") / "a.txt").read_text(),
+    (files(__package__) / "a.txt").read_text(),
+    (files("shop.sql") / "1.sql").read_text(),
+    (HERE / "a.txt").read_text(),
+    (HERE.parent / "top.txt").read_text(),
+    pathlib.Path(os.path.dirname(__file__), "..", "top.txt").read_text(),
+    pkgutil.get_data("shop", "a.txt").decode(),
+    pathlib.Path("top.txt").read_text(),
+    pathlib.Path("gone/b.txt").exists() and pathlib.Path("gone/b.txt").read_text(),
+    "new" if (files("shop") / "optional.txt").is_file() else "old",
+    *(each.read_text() for each in (files("shop") / "sql").glob("*.sql")),
+    *(pathlib.Path(each).read_text() for each in glob.glob(f"{HERE}/sql/*.sql")),
+    *(pathlib.Path(each).read_text() for each in glob.glob("*.txt")),
+    runpy.run_path("settings.py")["NAME"],
+]
+with open(file="top.txt") as file:
+    READ.append(file.read())
+TODAY = [(HERE / ".env").read_text(), *(each.version for each in importlib.metadata.distributions(name="rates"))]
+thread = threading.Thread(target=lambda: TODAY.append(pathlib.Path("top.txt").read_text()))
+thread.start(), thread.join()
+"""
+
+
+def release(word):
+    files = dict.fromkeys(["shop/a.txt", "top.txt", "shop/sql/1.sql", "shop/.env"], word)
+    return files | {
+        "pyproject.toml": "",
+        "settings.py": f"NAME = {word!r}",
+        "shop/__init__.py": "import importlib\nimportlib.import_module('shop.plugin')\nfrom shop.bank import Bank",
+        "shop/plugin.py": f"from shop.registry import NAMES\nNAMES.append({word!r})",
+        "shop/registry.py": "NAMES = []",
+        "shop/sql/__init__.py": "",
+    }
+
+
+@in_asyncio
+async def test_the_copy_reads_and_loads_what_the_original_did(project):
+    files = release("old") | {"shop/bank.py": adding("[*READ, *NAMES].count('old')", READING), "gone/b.txt": "old"}
+    old = project.load("shop.bank:Bank", files)
+    before, read, functions = whole_code(old), sys.modules["shop.bank"].READ, (builtins.open, os.stat)
+    assert {"shop/a.txt", "shop/plugin.py"} < before.further.keys()
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    # A wheel has only the data files that its project lists.
+    project.write({str(path): None for path in (project.directory / "shop/bank_v1").rglob("*.[ts][xq][tl]")})
+    shutil.rmtree(project.directory / "gone")
+    project.write(release("new") | dict.fromkeys(["shop/optional.txt", "shop/sql/2.sql", "more.txt"], "new"))
+    project.write({"rates-1.dist-info/METADATA": "Name: rates\nVersion: new"})
+    source = migrating(bank(top="from shop import bank_v1", version=2), "bank_v1")
+    new = project.load("shop.bank:Bank", {"shop/bank.py": source})
+    copy = sys.modules["shop.bank_v1.shop.bank"]
+    assert [read, ["old"], ["new"] * 3] == [copy.READ, copy.NAMES, copy.TODAY]
+    assert (builtins.open, os.stat) == functions
+    assert not gather([(each, code_of(each)) for each in (new, copy.Bank)]).failure
+    assert (code_of(copy.Bank), code_of(copy.Bank).further) == (before, before.further)
+    assert not any("bank_v1" in name for name in code_of(new).further)
+    async with project.serving(new) as server:
+        await server.call(new.add, 1)
+        await replay_all(server, new)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_each_class_in_a_chain_of_copies_reads_its_own_file(project):
+    def write(version):
+        top = "from importlib.resources import files\nRATE = int((files('shop') / 'rate').read_text())"
+        old = f"bank_v{version - 1}"
+        source = bank("self.total += RATE", top + f"\nfrom shop import {old}" * (version > 1), version)
+        files = {"shop/bank.py": migrating(source, old) if version > 1 else source, "shop/rate": str(version)}
+        project.load("shop.bank:Bank", files | {"shop/__init__.py": "", "setup.py": ""})
+
+    for version in (1, 2):
+        write(version)
+        assert main(["copy-code", "shop.bank:Bank", "--keep-migrations"]) == 0
+    write(3)
+    assert [sys.modules[f"shop.bank{each}"].Bank().add(0) for each in ("_v1", "_v2", "")] == [1, 2, 3]
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_an_edited_further_module_of_a_copy_counts_as_changed(project):
+    before = whole_code(project.load("shop.bank:Bank", {"shop/__init__.py": "A = 1", "shop/bank.py": bank()}))
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    assert whole_code(project.load("shop_v1:Bank")).further == before.further
+    assert whole_code(project.load("shop_v1:Bank", {"shop_v1/shop/__init__.py": "A = 2"})).further != before.further
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_package_that_cannot_be_loaded_twice_is_left_out_with_a_note(project, capsys):
+    once = "import sys\nassert vars(sys.stdout).setdefault('app', __name__) == __name__, 'twice'"
+    before = whole_code(project.load("shop.bank:Bank", {"shop/__init__.py": once, "shop/bank.py": bank()}))
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    shown = capsys.readouterr().out
+    assert "AssertionError: twice" in shown and "note: the copy of shop/__init__.py is empty" in shown
+    after = whole_code(project.load("shop_v1:Bank"))
+    assert after == before and after.further != before.further

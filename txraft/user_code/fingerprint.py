@@ -185,7 +185,7 @@ def hash_of_source(source: bytes) -> str:
     """Return a hash of one module. It ignores what a fingerprint ignores, except for the names of modules."""
     if (tree := _tree_of(source)) is None:
         return _hash(source)
-    _prune(tree)
+    prune(tree)
     return _hash(_text_of(tree))
 
 
@@ -193,7 +193,7 @@ def running_imports(module: Module, in_functions: bool) -> set[str]:
     """Return the full names that a module imports, except for migrations and for type checkers."""
     if (tree := _tree_of(module.data)) is None:
         return set()
-    _prune(tree)
+    prune(tree)
     for node in () if in_functions else ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             node.body = []
@@ -335,7 +335,7 @@ class _Project:
         if tree is None:
             self.hashes[spec.name] = _hash(source)
             return self.hashes[spec.name]
-        _prune(tree)
+        prune(tree)
         self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
         imports = [self._rename(node, spec) for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
         self.hashes[spec.name] = _hash(_text_of(tree))
@@ -477,8 +477,8 @@ def _distributions() -> typing.Mapping[str, list[str]]:
     return packages_distributions()
 
 
-def _prune(tree: ast.Module) -> None:
-    """Remove what the fingerprint ignores."""
+def prune(tree: ast.Module) -> list[ast.stmt]:
+    """Remove what the fingerprint ignores, and return the migrations among that."""
     tree.body = [node for node in tree.body if not _is_main(node)]
     migrations = []
     for node in ast.walk(tree):
@@ -492,6 +492,7 @@ def _prune(tree: ast.Module) -> None:
         if isinstance(node, ast.Import | ast.ImportFrom):
             node.names = [alias for alias in node.names if _bound_by(alias) not in unused]
     tree.body = [node for node in tree.body if getattr(node, "names", True)]
+    return migrations
 
 
 def _join_submodules(node: ast.Import) -> None:

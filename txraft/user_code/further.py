@@ -30,6 +30,7 @@ from txraft.user_code.fingerprint import (
 )
 from txraft.user_code.libraries import locate
 from txraft.user_code.loaded import globals_of, note_of
+from txraft.user_code.originals import HEAD, original_of
 from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to
 from txraft.user_code.survey import DataFile, Findings, Request, Surroundings, survey
 
@@ -113,6 +114,8 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in findings.files if each.readers & {*names, code.fingerprint}]
         hashes = _hashes(modules.values(), files, code.files[0].name, root.name)
+        if (original := original_of(code.files[0].name)) is not None:
+            hashes = original.further_now(hash_of)
         further[code.fingerprint] = Further(modules, files, hashes)
         code.further.update({} if code.further else hashes)
     if OTHERS in newest.further:
@@ -135,6 +138,7 @@ def hash_of(name: str, data: bytes) -> str:
 
 def _hashes(modules: Iterable[Module], files: Iterable[DataFile], own: str, newest: str) -> dict[str, str]:
     """Return `Code.further` for the class in the module `own`. An old class gets the names that it had when it ran."""
+    modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
     # Compiled modules differ between processors.
     found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
     found = [each for each in found if each[1] != hash_of_source(b"")]

@@ -7,6 +7,7 @@ import ast
 import importlib.util
 import io
 import keyword
+import os
 import pathlib
 import re
 import shutil
@@ -14,36 +15,60 @@ import subprocess
 import sys
 import tokenize
 import typing
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
+
+import attrs
 
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.config.plugins import find_state_machine
 from txraft.errors import TxraftError
+from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.versions.migration import version_of
-from txraft.user_code.fingerprint import SUBMODULE, Code, Module, code_of, parse, read_module, with_packages
+from txraft.typed.versions.migration import lineage_of, version_of
+from txraft.user_code.fingerprint import SUBMODULE, Code, Module, parse, prune, read_module, with_packages
+from txraft.user_code.further import Further, Source, gather, hash_of
 from txraft.user_code.libraries import directory_of, locate
+from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File, original_of
+from txraft.user_code.survey import MISSING, Surroundings
 
 _VERIFY = """\
 import sys
-name, attribute, *sys.path[:] = sys.argv[1:]
+name, attribute, directory, others, *sys.path[:] = sys.argv[1:]
 import importlib, operator
-from txraft.user_code.fingerprint import code_of
-print("\\n" + code_of(operator.attrgetter(attribute)(importlib.import_module(name))).fingerprint)
+from txraft.typed.model.stores import fingerprinted
+package = name.rpartition(".")[0]
+(importlib.import_module(package).__path__ if package else sys.path).append(directory)
+print("\\n" + fingerprinted(operator.attrgetter(attribute)(importlib.import_module(name))).fingerprint)
+for other in others.split():
+    importlib.import_module(other)
 """
+_OTHER_FINGERPRINT = "it would have another fingerprint"
+_PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
+
+_Edit = Callable[[Any, str], str]
+"""Gets a statement and its text, and returns the new text."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.description = (
-        "Copy a machine's module, and your modules that it imports, as the old class of a migration. The copy has the "
-        "same fingerprint. Run this in your project's directory, with the files that the servers run now."
+        "Copy a machine's module, with your modules and files that it loads, as the old class of a migration. The copy "
+        "has the same fingerprint. Run this in your project's directory, with the files that the servers run now."
     )
     parser.epilog = "Example: raftctl copy-code bank:Bank"
     parser.add_argument("machine", metavar="MODULE:CLASS", help="as in state_machine")
     parser.add_argument(
-        "name", nargs="?", metavar="NAME", help="of the copy, such as shop.v1 (default: bank_v1, for version 1 of bank)"
+        "name",
+        nargs="?",
+        metavar="NAME",
+        help="of the copy (default: bank_v1 for version 1 of bank, and shop.bank_v1 for shop.bank in a project that "
+        "builds a wheel)",
+    )
+    parser.add_argument(
+        "--keep-migrations",
+        action="store_true",
+        help="also copy the class's own migrations. The copy then needs the earlier copies, and can read their backups",
     )
 
 
@@ -58,14 +83,39 @@ def run(options: argparse.Namespace) -> int:
         if home not in modules:
             # It only gives a name to a class with type arguments.
             modules[home] = read_module(sys.modules[home].__spec__)  # type: ignore[arg-type]
-        name = options.name or f"{home.partition('.')[0]}_v{version_of(machine)}"
-        directory = _directory_for(name, modules[home])
-        files = _files_of(name, modules, home, attribute.partition(".")[0])
-    top = directory / next(iter(files)).partition("/")[0]
-    _write(directory, top, files)
-    _verify(name, attribute, code, directory, top)
-    print(f"Copied {', '.join(sorted(modules))} to {_shown(top)}. It has the same fingerprint, {code.fingerprint}.")
-    print("\n".join([*_notes(modules), *_next_steps(name, attribute, machine, modules[home])]))
+        name = options.name or f"{_stem_for(modules[home])}_v{version_of(machine)}"
+        copy = _Copy(
+            name,
+            _directory_for(name, modules[home]),
+            home,
+            attribute,
+            code,
+            gather([(machine, code)]),
+            options.keep_migrations,
+        )
+        modules, obstacle = copy.make(modules)
+    names = [*sorted(modules), *sorted(each.name for each in copy.further.files)]
+    print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
+    if obstacle:
+        print(
+            f"note: the copy lacks {', '.join(sorted(copy.further.modules.keys() - modules.keys()))}, because with "
+            f"them {obstacle}. So it counts as changed code, and becomes active before the migration. "
+            "Check that it behaves the same."
+        )
+    if not options.keep_migrations and (earlier := lineage_of(machine).migrations):
+        print(
+            f"note: the copy lacks {earlier[0].name}. Deploy it when `raftctl why` says that no member needs the "
+            "earlier copy. To restore backups of that time with the new code, use --keep-migrations."
+        )
+    print(
+        "\n".join(
+            [
+                *_notes(modules),
+                *_notes_on_wheel(name, copy.directory),
+                *_next_steps(name, attribute, machine, modules[home]),
+            ]
+        )
+    )
     return 0
 
 
@@ -79,9 +129,29 @@ def _load(reference: str) -> tuple[Any, Code]:
         raise ValueError("only a server runs the copies in its data directory; run this in your project's directory")
     plugin = find_state_machine(reference)
     machine: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
-    if machine is None or (code := code_of(machine)) is None:
+    if machine is None or (code := fingerprinted(machine)) is None:
         raise ValueError(f"{reference} is no subclass of txraft.Machine in your files, so it can't have a migration")
     return machine, code
+
+
+def _stem_for(home: Module) -> str:
+    """Return the default name of a copy, without the version. A wheel has only what is inside of its packages."""
+    package = home.spec.parent
+    if package and _project_files(package, _in_project(package, pathlib.Path(home.path).parent)):
+        return f"{package}.{home.name.rpartition('.')[2]}"
+    return home.name.partition(".")[0]
+
+
+def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
+    """Return where a package is edited. The class may have been imported from the installed wheel."""
+    places = (pathlib.Path.cwd().joinpath(top, *package.split(".")) for top in ("src", ""))
+    return next((each for each in places if any(each.glob("*.py"))), directory)
+
+
+def _project_files(package: str, directory: pathlib.Path) -> list[pathlib.Path]:
+    """Return the files that describe the wheel of a package in this directory. It may be in a folder such as `src`."""
+    places = [directory, *directory.parents][len(with_packages(package)) if package else 0 :][:2]
+    return [place / name for place in places for name in _PROJECT_FILES if (place / name).is_file()]
 
 
 def _directory_for(name: str, home: Module) -> pathlib.Path:
@@ -94,7 +164,7 @@ def _directory_for(name: str, home: Module) -> pathlib.Path:
         places = getattr(locate(package), "submodule_search_locations", None)
         if not places:
             raise ValueError(f"there is no package {package}; choose a name such as {last}")
-        directory = pathlib.Path(next(iter(places)))
+        directory = _in_project(package, pathlib.Path(next(iter(places))))
     elif not directory.is_dir() or directory.name in ("site-packages", "dist-packages"):
         directory = pathlib.Path.cwd()
     existing = [path for path in (directory / last, directory / f"{last}.py") if path.exists() or path.is_symlink()]
@@ -106,24 +176,174 @@ def _directory_for(name: str, home: Module) -> pathlib.Path:
     return directory
 
 
-def _files_of(name: str, modules: dict[str, Module], home: str, attribute: str) -> dict[str, bytes]:
-    """Return the copy's files, by their paths in its directory. One module stays one file."""
-    last = name.rpartition(".")[2]
-    texts = {each.name: _Imports(each, name, modules).rewritten() for each in modules.values()}
-    only = modules[home]
-    if texts == {home: only.data} and "." not in home and not only.is_package and only.path.endswith(".py"):
-        return {f"{last}.py": only.data}
-    head = f'"""A copy by `raftctl copy-code`. Never edit it."""\n\nfrom .{home} import {attribute} as {attribute}\n'
-    files = {f"{last}/__init__.py": head.encode()}
-    files |= {f"{last}/{each.name.replace('.', '/')}/__init__.py": b"" for each in _uncovered_packages(modules)}
-    return files | {f"{last}/{each.relative_path}": texts[each.name] for each in modules.values()}
+@attrs.frozen
+class _Copy:
+    """
+    A copy that is about to be written into `directory`.
+
+    :ivar home: the module that has the class, under the name `attribute`.
+    """
+
+    name: str
+    directory: pathlib.Path
+    home: str
+    attribute: str
+    code: Code
+    source: Source
+    keeps_migrations: bool
+
+    @property
+    def further(self) -> Further:
+        return self.source.further[self.code.fingerprint]
+
+    @property
+    def path(self) -> pathlib.Path:
+        """The package or the single file that has been written."""
+        path = self.directory / self.name.rpartition(".")[2]
+        return path if path.is_dir() else path.with_suffix(".py")
+
+    def make(self, needed: dict[str, Module]) -> tuple[dict[str, Module], str]:
+        """
+        Write and verify the copy. Return its modules, and why it lacks the further ones; empty if it has them.
+
+        A package's `__init__.py` may import a whole program, which can't always be loaded twice.
+
+        :raises ValueError: an import can't lead to the copy.
+        :raises TxraftError: the copy doesn't work.
+        """
+        obstacle = ""
+        if (whole := self.further.modules | needed).keys() != needed.keys():
+            try:
+                self._write(whole)
+            except ValueError as error:
+                obstacle = str(error)
+            else:
+                if not (obstacle := self._fault(self.home)):
+                    return whole, ""
+                _delete(self.path)
+        self._write(needed)
+        if (fault := self._fault()) == _OTHER_FINGERPRINT:
+            _delete(self.path)
+            raise TxraftError(
+                f"the copy has another fingerprint than {self.code.fingerprint}, so it was deleted. A module may "
+                "change `sys.path`, or one statement may import from your code and from a library; make a copy by hand"
+            )
+        if fault:
+            raise TxraftError(
+                f"{_shown(self.path)} is written, but {fault}. Add the files that it lacks; `--check-config` then says "
+                "whether it is the active code"
+            )
+        return needed, obstacle
+
+    def _write(self, modules: dict[str, Module]) -> None:
+        files = self._files_of(modules)
+        top = self.directory / next(iter(files)).partition("/")[0]
+        top.touch(exist_ok=False) if top.suffix else top.mkdir()
+        try:
+            for name, data in files.items():
+                (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+                (self.directory / name).write_bytes(data)
+        except BaseException:
+            _delete(top)
+            raise
+
+    def _fault(self, *others: str) -> str:
+        """Import the copy in a new process, and then these other modules. Return what is wrong, or nothing."""
+        arguments = [self.name, self.attribute, str(self.directory), " ".join(others), *sys.path]
+        command = [sys.executable, "-B", "-c", _VERIFY, *arguments]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
+        if done.returncode:
+            return f"it can't be imported: {['it has ended the process', *done.stderr.strip().splitlines()][-1]}"
+        return "" if self.code.fingerprint in done.stdout.split() else _OTHER_FINGERPRINT
+
+    def _files_of(self, modules: dict[str, Module]) -> dict[str, bytes]:
+        """Return the copy's files, by their paths in `directory`. One module that reads nothing stays one file."""
+        if not self.keeps_migrations:
+            modules = {name: _without_migrations(each) for name, each in modules.items()}
+        last, only, read = self.name.rpartition(".")[2], modules[self.home], [*self._read_files(modules)]
+        texts = {each.relative_path: _Imports(each, self.name, modules).rewritten() for each in modules.values()}
+        if texts == {f"{self.home}.py": only.data} and not read:
+            return {f"{last}.py": only.data}
+        # A command may open such a file again, beside its module.
+        files = {each.beside: each.data for each in read if isinstance(each.data, bytes) and each.beside[:1] not in "."}
+        files |= {f"{each.name.replace('.', '/')}/__init__.py": b"" for each in _uncovered_packages(modules)}
+        files |= texts | {"__init__.py": "\n".join(self._head(modules, texts, read)).encode()}
+        return {f"{last}/{name}": data for name, data in files.items()}
+
+    def _read_files(self, modules: dict[str, Module]) -> Iterator[File]:
+        """Yield what the original's import has read, listed or missed."""
+        around = self.source.surroundings or Surroundings()
+        found: dict[str, Content] = {path: None for path, mark in around.marks.items() if mark == MISSING}
+        found |= around.listings | {each.path: each.data for each in self.further.files}
+        here, home = pathlib.Path.cwd(), pathlib.Path(directory_of(modules[self.home].spec)).resolve()
+        roots = {pathlib.Path(directory_of(each.spec)).resolve() for each in modules.values()}
+        earlier = tuple({each.directory + os.sep for each in map(original_of, self.source.modules) if each})
+        for text, data in sorted(item for item in found.items() if not item[0].startswith(earlier)):
+            path = pathlib.Path(text).parent.resolve() / os.path.basename(text)
+            root = max((each for each in roots if path.is_relative_to(each)), default=home)
+            if path in roots | {here} and all(os.path.dirname(each.path) != text for each in self.further.files):
+                # Libraries list each item of `sys.path`.
+                continue
+            is_here = path.is_relative_to(here)
+            is_beside = path.is_relative_to(root.parent) or root.is_relative_to(here) or not is_here
+            yield File(os.path.relpath(path, root) if is_beside else "", os.path.relpath(path) if is_here else "", data)
+
+    def _head(self, modules: Collection[str], texts: dict[str, bytes], read: list[File]) -> Iterator[str]:
+        """Yield the lines of the copy's `__init__.py`."""
+        attribute = self.attribute.partition(".")[0]
+        statement = f"from .{self.home} import {attribute} as {attribute}\n"
+        yield HEAD
+        if not (self.further.hashes or read or "." in self.name):
+            yield statement
+            return
+        paths = [each.relative_path for each in self.further.modules.values()]
+        rewritten = {path: hash_of(path, texts[path]) if path in texts else "" for path in paths}
+        yield f"from txraft.user_code import originals\n\n{ATTRIBUTE} = originals.Original(\n    __name__,"
+        yield f"    modules={sorted({package for each in modules for package in with_packages(each)})},"
+        yield f"    further={self.further.hashes},\n    rewritten={rewritten},\n    files=["
+        for each in read:
+            lines = each.data.splitlines(keepends=True) if isinstance(each.data, bytes) and each.data else [each.data]
+            yield f"        originals.File(\n            {each.beside!r},\n            {each.relative!r},"
+            yield from (f"            {line!r}" for line in lines)
+            yield "        ),"
+        yield f"    ],\n)\nwith {ATTRIBUTE}.reading():\n    {statement}"
 
 
 def _uncovered_packages(modules: Collection[str]) -> Iterator[Module]:
-    """Yield each `__init__.py` that the fingerprint ignores. It may import the whole program, so its copy is empty."""
+    """Yield each `__init__.py` of these modules that isn't among them. Its copy is empty."""
     for name in sorted({package for each in modules for package in with_packages(each)} - {*modules}):
         if (spec := locate(name)) is not None and spec.has_location:
             yield read_module(spec)
+
+
+def _without_migrations(module: Module) -> Module:
+    """Remove the migrations, and the imports that only they use. The fingerprint ignores both."""
+    try:
+        tree = parse(module.data)
+    except (SyntaxError, ValueError):
+        return module
+    imports = {node: [*node.names] for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)}
+    if not (methods := prune(tree)):
+        return module
+    edits: dict[Any, _Edit] = dict.fromkeys(methods, lambda node, text: '"A migration was here."')
+    for node, names in imports.items():
+        if node.names != names and not any(hasattr(alias, "prefix_steps") for alias in node.names):
+            # Unlike `pass`, this doesn't count for the fingerprint.
+            edits[node] = lambda node, text: ast.unparse(node) if node.names else "..."
+    return attrs.evolve(module, data=_edited(module.data, edits))
+
+
+def _edited(data: bytes, edits: Mapping[Any, _Edit]) -> bytes:
+    """Return source in which these statements are replaced, with their decorators. All other bytes stay."""
+    encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
+    # Python counts columns in UTF-8.
+    text = data.decode(encoding).encode()
+    starts = [0, 0, *(found.end() for found in re.finditer(rb"\r\n|\r|\n", text))]
+    for node in sorted(edits, key=lambda node: (node.lineno, node.col_offset), reverse=True):
+        line = min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
+        first, stop = starts[line] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
+        text = text[:first] + edits[node](node, text[first:stop].decode()).encode() + text[stop:]
+    return text.decode().encode(encoding)
 
 
 class _Imports:
@@ -140,16 +360,10 @@ class _Imports:
             tree = parse(data)
         except (SyntaxError, ValueError):
             return data
-        encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
-        # Python counts columns in UTF-8.
-        text = data.decode(encoding).encode()
-        starts = [0, 0, *(found.end() for found in re.finditer(rb"\r\n|\r|\n", text))]
-        nodes: list[Any] = [node for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
-        for node in sorted(nodes, key=lambda node: (node.lineno, node.col_offset), reverse=True):
-            first, stop = starts[node.lineno] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
-            rewrite = self._import if isinstance(node, ast.Import) else self._import_from
-            text = text[:first] + rewrite(node, text[first:stop].decode()).encode() + text[stop:]
-        return text.decode().encode(encoding)
+        edits = {node: self._import for node in ast.walk(tree) if isinstance(node, ast.Import)}
+        return _edited(
+            data, edits | {node: self._import_from for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+        )
 
     def _import(self, node: Any, text: str) -> str:
         items = []
@@ -197,53 +411,40 @@ class _Imports:
             )
 
 
-def _write(directory: pathlib.Path, top: pathlib.Path, files: dict[str, bytes]) -> None:
-    top.touch(exist_ok=False) if top.suffix else top.mkdir()
-    try:
-        for name, data in files.items():
-            (directory / name).parent.mkdir(parents=True, exist_ok=True)
-            (directory / name).write_bytes(data)
-    except BaseException:
-        _delete(top)
-        raise
-
-
 def _delete(top: pathlib.Path) -> None:
     top.unlink() if top.suffix else shutil.rmtree(top)
-
-
-def _verify(name: str, attribute: str, code: Code, directory: pathlib.Path, top: pathlib.Path) -> None:
-    """Import the copy in a new process, which has none of the original modules. :raises TxraftError:"""
-    command = [sys.executable, "-B", "-c", _VERIFY, name, attribute, *sys.path, str(directory)]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
-    if done.returncode:
-        why = ["it has ended the process", *done.stderr.strip().splitlines()][-1]
-        raise TxraftError(
-            f"{_shown(top)} is written, but it can't be imported: {why}. The copy has only modules that an `import` "
-            "statement names. Add the files that it lacks; `--check-config` then says whether it is the active code"
-        )
-    if code.fingerprint not in done.stdout.split():
-        _delete(top)
-        raise TxraftError(
-            f"the copy has another fingerprint than {code.fingerprint}, so it was deleted. A module may change "
-            "`sys.path`, or one statement may import from your code and from a library; make a copy by hand"
-        )
 
 
 def _notes(modules: dict[str, Module]) -> Iterator[str]:
     for package in _uncovered_packages(modules):
         if any(not isinstance(getattr(node, "value", None), ast.Constant) for node in parse(package.data).body):
             yield f"note: the copy of {package.relative_path} is empty, since the machine imports nothing from it."
-    for module in modules.values():
-        if re.search(rb"\b(__file__|import_module|__import__|resources|pkgutil)\b", module.data):
-            yield f"note: if {module.name} reads files or imports modules by name, copy those yourself."
+    reaching = re.compile(rb"\b(__file__|import_module|__import__|resources|pkgutil)\b")
+    if names := [each.name for each in modules.values() if reaching.search(each.data)]:
+        yield (
+            f"note: the copy has what the import loads. If a command in {', '.join(names)} opens a file or imports a "
+            "module by name, add that yourself; see docs/migrations.md#the-copy"
+        )
+
+
+def _notes_on_wheel(name: str, directory: pathlib.Path) -> Iterator[str]:
+    package = name.rpartition(".")[0]
+    for path in _project_files(package, directory):
+        text = path.read_text(errors="replace")
+        if "setuptools" in text and re.search(r"\bpackages *= *\[", text):
+            yield f"note: {_shown(path)} lists the packages. Let setuptools find them, or the wheel lacks the copy."
+        elif not package:
+            yield f"note: if you build a wheel, add {name} to it in {_shown(path)}."
 
 
 def _next_steps(name: str, attribute: str, machine: Any, home: Module) -> list[str]:
     version = version_of(machine)
     package, _, last = name.rpartition(".")
+    path = pathlib.Path(home.path)
+    if home.spec.parent:
+        path = _in_project(home.spec.parent, path.parent) / path.name
     return [
-        f"Never edit the copy. Now make your change, and add these lines to {_shown(pathlib.Path(home.path))}:",
+        f"Never edit the copy. Now make your change, and add these lines to {_shown(path)}:",
         "",
         f"    from {package} import {last}" if package else f"    import {name}",
         "    from txraft import migration",

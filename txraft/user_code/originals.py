@@ -1,0 +1,226 @@
+"""
+Lets a copy by `raftctl copy-code` read the files that its original has read, such as the old `schema.sql`.
+
+The copy's source can't name other paths, since its fingerprint must stay the same. So the functions that read files are
+redirected while the copy is imported, and only for the copy. The bytes are in the copy's `__init__.py`, because a
+wheel has only those data files that its project lists.
+
+Users' repositories have such copies. So `Original` and `File` keep their import path and their arguments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import importlib.util
+import os
+import pathlib
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from types import FrameType
+from typing import Any
+
+import attrs
+
+from txraft.user_code.libraries import locate
+
+ATTRIBUTE = "_txraft_original"
+"""The name of the `Original` in a copy's package."""
+HEAD = '"""A copy by `raftctl copy-code`. Never edit it."""\n'
+"""How a copy's `__init__.py` begins."""
+
+Content = bytes | list[str] | None
+"""A file's bytes, or the names in a directory. None: the path didn't exist."""
+
+_INSTALLED = ("importlib.metadata", "importlib_metadata", "pkg_resources")
+"""These modules list directories to learn what is installed today."""
+
+
+@attrs.frozen
+class File:
+    """
+    A file that the original's import has asked for. One of its two paths may be empty.
+
+    :ivar beside: its path from the directory that has the top-level modules and packages.
+    :ivar relative: its path from the working directory.
+    """
+
+    beside: str
+    relative: str
+    data: Content
+
+
+@attrs.frozen
+class Original:
+    """
+    What a copy knows about the code that it was made from.
+
+    :ivar package: the copy's name.
+    :ivar modules: the original names of the copy's modules and packages.
+    :ivar further: the original's `Code.further`.
+    :ivar rewritten: the hash of each further module in the copy, where its imports have other names.
+    """
+
+    package: str
+    modules: Sequence[str]
+    further: dict[str, str]
+    rewritten: dict[str, str]
+    files: Sequence[File]
+
+    @property
+    def directory(self) -> str:
+        """Where the copy is."""
+        return os.path.abspath(next(iter(sys.modules[self.package].__path__)))
+
+    def further_now(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
+        """Return `further`. A module whose copy was edited or deleted gets another hash."""
+        found = dict(self.further)
+        for name, expected in self.rewritten.items():
+            path = pathlib.Path(self.directory, name)
+            if (digest := hash_of(name, path.read_bytes() if path.is_file() else b"")) != expected:
+                found[name] = hash_of("", digest.encode())
+        return found
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        """Give the copy the old files, and its own modules for `importlib.import_module`."""
+        files = {place: each.data for each in self.files for place in self._places_of(each)}
+        with contextlib.ExitStack() as stack:
+            if scripts := [path for path in files if path.endswith(".py")]:
+                # The code loads these by their paths. Their bytecode belongs to today's files.
+                files |= dict.fromkeys(map(importlib.util.cache_from_source, scripts))
+                stack.callback(setattr, sys, "dont_write_bytecode", sys.dont_write_bytecode)
+                sys.dont_write_bytecode = True
+            view = _View(files, stack.enter_context(_scratch()) if files else "", self.directory, self._today)
+            redirects: list[tuple[Any, str, Callable[..., Any]]] = [(importlib, "import_module", self._module_for)]
+            redirects += [(sys.modules[name], "open", view.to_open) for name in ("builtins", "io", "_io")]
+            redirects += [(os, name, view.to_find) for name in ("stat", "lstat", "access")]
+            # `Path.glob` of Python 3.13 has its own reference.
+            globber = getattr(glob, "_StringGlobber", None) if sys.version_info[:2] == (3, 13) else None
+            redirects += [(owner, name, view.to_find) for owner in (os, globber) for name in ("listdir", "scandir")]
+            for owner, name, choose in redirects:
+                if hasattr(owner, name):
+                    stack.callback(_Redirect(owner, name, choose, self.package).end)
+            yield
+
+    def _places_of(self, file: File) -> set[str]:
+        """Return each path by which the copy may ask for a file."""
+        places = [file.relative] if file.relative else []
+        if file.beside:
+            places += [os.path.join(self.directory, file.beside), self._today(file.beside)]
+        return {form(each) for each in places for form in (os.path.abspath, os.path.realpath)}
+
+    def _today(self, beside: str) -> str:
+        """Return where the current release has a path."""
+        top = beside.partition("/")[0]
+        for place in getattr(top in self.modules and locate(top), "submodule_search_locations", None) or ():
+            return os.path.join(os.path.dirname(place), beside)
+        return os.path.join(pathlib.Path(self.directory).parents[self.package.count(".")], beside)
+
+    def _module_for(self, name: str, *arguments: Any, **named: Any) -> str:
+        # `importlib.resources` keeps today's package, in which a command can still find files after the import.
+        is_for_files = str(sys._getframe(2).f_globals.get("__name__")).startswith("importlib") and locate(name)
+        return f"{self.package}.{name}" if name in self.modules and not is_for_files else name
+
+
+def original_of(module: str) -> Original | None:
+    """Return what the copy that has this imported module knows. None: it is in no such copy."""
+    while module := module.rpartition(".")[0]:
+        if isinstance(found := getattr(sys.modules.get(module), "__dict__", {}).get(ATTRIBUTE), Original):
+            return found
+    return None
+
+
+def _asking_copy() -> str:
+    """Return the copy whose module this thread is importing, or nothing. A copy may import today's modules, too."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and (name := frame.f_globals.get("__name__")) not in _INSTALLED:
+        if frame.f_code.co_name == "<module>" and getattr(sys.modules.get(str(name)), "__spec__", None):
+            return original.package if (original := original_of(str(name))) else ""
+        frame = frame.f_back
+    return ""
+
+
+def _scratch() -> tempfile.TemporaryDirectory[str]:
+    try:
+        return tempfile.TemporaryDirectory(prefix="txraft-")
+    except OSError:
+        # A container with a read-only file system still has this directory.
+        return tempfile.TemporaryDirectory(prefix="txraft-", dir="/dev/shm")
+
+
+class _View:
+    """
+    Chooses the path that a function gets. Each old file is in `scratch`, under its whole path.
+
+    :param today: returns the current release's path for one in the directory `copy`.
+    """
+
+    def __init__(self, files: dict[str, Content], scratch: str, copy: str, today: Callable[[str], str]) -> None:
+        self._files, self._scratch, self._today = files, scratch, today
+        self._copy = {copy + os.sep, os.path.realpath(copy) + os.sep}
+        self._directories: set[str] = set()
+        for path, data in files.items():
+            if data is not None:
+                self._directories.update(map(str, pathlib.Path(path).parents))
+                os.makedirs(scratch + (path if isinstance(data, list) else os.path.dirname(path)), exist_ok=True)
+            if isinstance(data, bytes):
+                pathlib.Path(scratch + path).write_bytes(data)
+        for path, data in files.items():
+            for listed in (os.path.join(path, name) for name in (data if isinstance(data, list) else ())):
+                if not os.path.lexists(scratch + listed):
+                    os.symlink(self.to_find(listed), scratch + listed)
+
+    def to_open(self, path: Any, mode: str = "r", *arguments: Any, **named: Any) -> Any:
+        return self.to_find(path) if {*mode} <= {*"rbt"} else self._outside(path)
+
+    def to_find(self, path: Any, *arguments: Any, **named: Any) -> Any:
+        whole = os.path.abspath(path)
+        if whole in self._files or (whole in self._directories and not os.path.lexists(whole)):
+            return self._scratch + whole
+        return self._outside(path)
+
+    def _outside(self, path: Any) -> Any:
+        """Lead from the copy to a file that isn't code, such as `.env` or a log."""
+        whole = os.path.abspath(path)
+        for copy in self._copy:
+            if whole.startswith(copy) and not whole.endswith((".py", ".pyc")) and not os.path.lexists(whole):
+                return self._today(whole.removeprefix(copy))
+        return path
+
+
+class _Redirect:
+    """
+    Replaces a function by one whose first argument goes through `choose`, if a module of `package` is asking.
+
+    A module may keep a reference to this object. After `end`, it only passes calls on.
+    """
+
+    _choosing = threading.local()
+
+    def __init__(self, owner: Any, name: str, choose: Callable[..., Any], package: str) -> None:
+        self._owner, self.__name__, self._choose = owner, name, choose
+        self.__wrapped__, self._before = getattr(owner, name), vars(owner)[name]
+        self._package: str | None = package
+        setattr(owner, name, self)
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        if not arguments and (key := next((key for key in ("file", "path", "name") if key in named), None)):
+            arguments = (named.pop(key),)
+        is_path = arguments and isinstance(arguments[0], str | pathlib.PurePath) and named.get("dir_fd") is None
+        if not is_path or self._package is None or vars(self._choosing) or _asking_copy() != self._package:
+            return self.__wrapped__(*arguments, **named)
+        self._choosing.now = True
+        try:
+            chosen = self._choose(*arguments, **named)
+        finally:
+            del self._choosing.now
+        return self.__wrapped__(chosen, *arguments[1:], **named)
+
+    def end(self) -> None:
+        """Put the function back, unless somebody else has replaced it meanwhile."""
+        self._package = None
+        if getattr(self._owner, self.__name__) is self:
+            setattr(self._owner, self.__name__, self._before)
