@@ -319,6 +319,20 @@ def test_members_with_another_revision_offer_another_migration(monkeypatch):
     assert offers[0] != offers[1]
 
 
+def test_a_migration_and_a_version_do_not_wait_for_a_revision_that_0_5_lacks(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "_txraft_revision", 3)
+        log = Log(*machine(COUNTED, []))
+        offer = log.replica.switching.offer
+    log.replica = log.replayed(machine(COUNTED, [])[0])
+    assert (log.replica.switching.offer, log.migrate()) == (offer, "")
+    later = TypedStateMachine(type("Made", (machine(COUNTED),), {"version": 3}))
+    later.restore(log.replica.snapshot())
+    for with_revision, revision in [(False, 3), (True, 4)]:
+        later.apply(9, [later.versions_entry(with_revision)], 1000)
+        assert (later.version_in_force, later.parts_in_force[REVISION]) == (3, revision)
+
+
 # -- the program's own apsw
 
 PROGRAM = """
