@@ -205,6 +205,20 @@ class SnapshotProgress:
         """The owner has begun to send a snapshot that ends at `index` to a peer in `wanted`."""
         self.transfers[server_id].index = index
 
+    def hold(self, server_id: str, index: int) -> None:
+        """
+        The owner has begun to send a snapshot that ends at `index` to a peer that isn't in `wanted`.
+
+        Keep the later entries for that peer. Otherwise, one whose log is full would need a second snapshot at once.
+        """
+        transfer = self.transfers.setdefault(server_id, _Transfer(self._progress[server_id]))
+        transfer.index, transfer.goal_index = min(transfer.index or index, index), UNREACHABLE
+
+    def release(self, server_id: str) -> None:
+        """That transfer has ended. The entries stay until the peer has caught up."""
+        if server_id in self.transfers and self.transfers[server_id].goal_index == UNREACHABLE:
+            self.transfers[server_id].goal_index = self._raft.log.last_index
+
     def advanced(self, server_id: str, has_arrived: bool = False) -> None:
         """
         The peer has received more of its snapshot, so it isn't stalled. See `Leader._check_quorum`.

@@ -154,6 +154,7 @@ class Rebuilder:
 class _Sending:
     """A snapshot on its way. The store opens `reader` first, and then the transport begins `transfer`."""
 
+    leader: Leader
     server_id: str
     snapshot: Snapshot
     reader: ISnapshotReader | None = None
@@ -161,7 +162,7 @@ class _Sending:
 
 
 class RebuildSender:
-    """Sends this leader's snapshot to servers that are being rebuilt. The core knows nothing of these transfers."""
+    """Sends this leader's snapshot to servers that are being rebuilt. The core only keeps the log for them."""
 
     def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
         self._store, self._keeper, self._transport, self._clock = store, keeper, server.transport, server.clock
@@ -181,13 +182,14 @@ class RebuildSender:
         for server_id in sorted(self._sending.keys() - wanted.keys()):
             self._end(None, self._sending[server_id])
         for server_id, index in sorted(wanted.items()):
-            if server_id not in self._sending and self._clock.seconds() >= self._next_at.get(server_id, 0):
-                self._begin(server_id, index)
+            if leader and server_id not in self._sending and self._clock.seconds() >= self._next_at.get(server_id, 0):
+                self._begin(leader, server_id, index)
 
-    def _begin(self, server_id: str, index: int) -> None:
+    def _begin(self, leader: Leader, server_id: str, index: int) -> None:
         snapshots, newest = self._keeper, next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= index:
-            sending = self._sending[server_id] = _Sending(server_id, newest)
+            sending = self._sending[server_id] = _Sending(leader, server_id, newest)
+            leader.snapshots.hold(server_id, newest.meta.last_index)
             self._store.open(newest).addCallback(self._send, sending).addBoth(self._end, sending)
         elif not snapshots.taker.status().way and not snapshots.taker.is_pausing(is_urgent=True):
             # The log and the status say why an attempt failed.
@@ -206,6 +208,7 @@ class RebuildSender:
         if self._sending.get(server_id) is not sending:
             return
         del self._sending[server_id]
+        sending.leader.snapshots.release(server_id)
         self._next_at[server_id] = self._clock.seconds() + RESEND_S
         if sending.transfer is not None:
             sending.transfer.cancel()
