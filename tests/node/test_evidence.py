@@ -77,7 +77,8 @@ def test_crashes_under_load_raise_no_alarm(size):
 
 def test_a_server_whose_replay_differs_takes_the_others_state_without_an_alarm():
     world = shop()
-    world.sell(20, "s1")
+    world.sell(20)
+    world.run(0.5)
     crash(world, ["s1"], environment=RAISES)
     world.check(priced)
     assert not world.alarms()
@@ -116,7 +117,8 @@ def test_changed_code_warns_if_only_results_differ():
 
 def test_a_server_keeps_its_note_and_takes_no_snapshot_until_it_has_compared():
     world = shop()
-    world.sell(20, "s1")
+    world.sell(20)
+    world.run(0.5)
     world.kill(*world.ids)
     note = world.notes["s1"].read(OWN)
     world.start("s1")

@@ -48,7 +48,7 @@ def verdict(world, name):
     healths = {each: Health(world.node(each), lambda: world.cluster.clock.now) for each in world.up()}
     for each, health in healths.items():
         health.look()
-        healths[name]._received[each] = world.cluster.clock.now, health.own
+        healths[name].notices.keep(each, health.own)
     return healths[name].look().verdict
 
 
@@ -131,17 +131,19 @@ def test_a_log_with_entries_of_two_codes_is_replayed_by_both():
     world.check(third)
 
 
-def with_a_fatal_entry(is_checked=False):
+def with_a_fatal_entry(proof=""):
     """The servers have changed code after a crash, and each child fails at the third sale."""
     world = with_a_past(check_percent=0)
     world.sell(5000)
     index = max(world.node(name)._state.changed_index for name in world.ids)
-    if is_checked:
+    if proof == "digest":
         world.wait(lambda: world.cluster.elect().replicas.check_at_once(world.cluster.elect().raft))
     world.run(1)
     world.kill(*world.ids)
     for name in world.ids:
         world.kept[name].fatal_index = index
+        if proof != "note":
+            world.notes[name].slots.clear()
     restart(world, world.ids, capped)
     world.wait(lambda: all("past_unconfirmed" in world.reasons(name) for name in world.ids))
     return world, index
@@ -158,8 +160,9 @@ def test_only_the_operator_gets_past_a_fatal_entry_and_earlier_results_stay():
     assert {server.machine.machine.total for server in world.cluster.servers.values()} == {20 + 5000 + 1000}
 
 
-def test_an_entry_before_an_own_digest_is_not_taken_for_fatal():
-    world, _ = with_a_fatal_entry(is_checked=True)
+@pytest.mark.parametrize("proof", ["digest", "note"])
+def test_an_entry_that_a_server_has_applied_is_not_taken_for_fatal(proof):
+    world, _ = with_a_fatal_entry(proof)
     assert "Start the old code once" in world.reasons("s1")["past_unconfirmed"].sentence
     assert not world.snapshots
 
