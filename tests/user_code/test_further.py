@@ -147,3 +147,24 @@ def test_stale_bytecode_is_noticed(project):
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     project.forget()
     assert f"delete {cached}" in source_of(__import__("bank").Bank).stale
+
+
+PLUGIN = """
+from counting import Counter
+class Plugin:
+    def build(self, options):
+        with open(options["count_steps"]) as file:
+            return Counter(file.read())
+"""
+
+
+@pytest.mark.parametrize("factor", [1, 100])
+def test_a_plugin_has_what_its_build_reads_and_must_run_its_files(project, monkeypatch, factor):
+    monkeypatch.chdir(project.directory)
+    counter = "class Counter:\n    def __init__(self, steps): self.steps = steps * {}"
+    plugin = project.load("plug:Plugin", {"plug.py": PLUGIN, "counting.py": counter.format(1), "steps.txt": "1"})()
+    project.write({"counting.py": counter.format(factor)})
+    code = code_of(sys.modules["counting"].Counter)
+    source = gather([(plugin, code)], {"count_steps": "steps.txt"})
+    assert [*code.further] == ["plug.py", "steps.txt"]
+    assert bool(source.stale) == (factor != 1)
