@@ -107,7 +107,14 @@ def seeds(stage: Stage) -> str:
     return f"{totals.get('seeds', 0)} seeds from {first}, {totals.get('violations', 'unknown')} violations"
 
 
-STAGES: dict[Callable[[Stage], str], int] = {lowest: 5, long: 6, bugs: 3, fuzz: 1, seeds: 5}
+def projects(stage: Stage) -> str:
+    """Drawn projects on real servers, from seeds that have never run."""
+    first = random.randrange(10**6, 10**12)
+    arguments = (f"--first-seed={first}", f"--minutes={stage.left_s / 60}", f"--directory={OUTPUT}")
+    return _last(r"\d+ projects.*", stage.run(sys.executable, "-m", "tests.rig.projects", *arguments))
+
+
+STAGES: dict[Callable[[Stage], str], int] = {lowest: 5, long: 6, bugs: 3, fuzz: 1, projects: 3, seeds: 5}
 """With their shares of the time."""
 
 
@@ -127,7 +134,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         del shares[run]
         summary = run(stage)
         outcome = "FAILED" if stage.has_failed else "ok"
-        print(f"{run.__name__:7} {outcome:7} {(time.time() - began) / 60:4.1f} min  {summary}", flush=True)
+        print(f"{run.__name__:8} {outcome:7} {(time.time() - began) / 60:4.1f} min  {summary}", flush=True)
         failed += [os.path.relpath(stage.path)] * stage.has_failed
     print(f"See {', '.join(failed)}." if failed else "Nothing failed.")
     return 1 if failed else 0

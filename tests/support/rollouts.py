@@ -26,15 +26,19 @@ import time
 import attrs
 
 from tests.support.deployed import Deployed
-from tests.support.processes import DEADLINE_S, TWISTD, free_ports, started, wait_until
+from tests.support.processes import DEADLINE_S, TWISTD, free_ports, started
 from txraft import Machine, command, query
 from txraft.client import AsyncClient, connect, stale
 
 PAUSE_S = 8
+POLL_S = 0.25
+"""A poll makes up to nine requests, which take time from the servers that start."""
 NOTHING_SERVED = {"past_unconfirmed", "refused"}
 ALARMS = {"past_changed", "diverged", *NOTHING_SERVED}
 """The ways to say that the past is in doubt: reasons of the verdict, and "refused" for a server that doesn't start."""
-LOGGED_ALARM = re.compile(r".*(?:past may have changed|differs from the majority|states differ|#critical).*", re.I)
+LOGGED_ALARM = re.compile(
+    r".*(?:past may have changed|differs from the majority|differs between servers|#critical).*", re.I
+)
 SCHEMA = "CREATE TABLE orders (id INTEGER PRIMARY KEY, name TEXT, price TEXT);"
 
 SHOP = """\
@@ -340,14 +344,14 @@ class Cluster:
 
         def has_settled():
             nonlocal alarms
-            serving = [host.serves() for host in self.hosts]
+            all_serve = all(map(Host.serves, reversed(self.hosts)))
             problems = [host.problems() for host in self.hosts]
             alarms = ALARMS & set().union(*problems)
             if may_refuse and all(each & NOTHING_SERVED for each in problems):
                 return True
             if alarms & {"refused", "diverged"}:
                 return True
-            return all(serving) and all(each <= {"past_changed"} for each in problems)
+            return all_serve and all(each <= {"past_changed"} for each in problems)
 
         self._wait(has_settled, "all servers serve, or say why they don't")
         if len(self.hosts) > 1 and not alarms & NOTHING_SERVED:
@@ -358,9 +362,9 @@ class Cluster:
         return Outcome(alarms, [change for host in self.hosts if host.serves() for change in self._changes(host)])
 
     def check(self):
-        """Let the running servers record digests. Return whether all members were compared."""
+        """Let the running servers record digests. Return whether that has a result."""
         answers = (host.post("/v1/check") for host in self.hosts if host.view().get("leader_id") == host.server_id)
-        return next(answers, {}).get("comparison", {}).get("result") in ("equal", "different")
+        return next(answers, {}).get("comparison", {}).get("result") in ("equal", "differs")
 
     def _changes(self, host):
         with connect(Shop, f"127.0.0.1:{host.client_port}", timeout=DEADLINE_S) as client:
@@ -379,10 +383,11 @@ class Cluster:
         return "\n".join(itertools.filterfalse(noise.search, lines))
 
     def _wait(self, condition, what):
-        try:
-            wait_until(condition, what)
-        except AssertionError as error:
-            for host in self.hosts:
-                host.process.send_signal(signal.SIGCONT)
-                error.add_note(f"{host.directory.name}: {host.view().get('verdict', {}).get('summary')}")
-            raise
+        deadline = time.monotonic() + DEADLINE_S
+        while not condition():
+            if time.monotonic() > deadline:
+                for host in self.hosts:
+                    host.process.send_signal(signal.SIGCONT)
+                verdicts = [host.view().get("verdict", {}).get("summary") for host in self.hosts]
+                raise AssertionError(f"not within {DEADLINE_S} s: {what}. The servers say: {verdicts}")
+            time.sleep(POLL_S)

@@ -1,0 +1,33 @@
+"""Fixed seeds of the drawn projects. `make soak` runs fresh ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.rig.projects import Project, run
+
+SEEDS = {
+    5: "unchanged",
+    15: "unchanged",
+    22: "source",
+    23: "source",
+    7: "unseen",
+    32: "unseen",
+}
+
+
+def kind_of(project):
+    if all(change == "nothing" for change, _ in project.steps):
+        return "unchanged"
+    return "source" if project.is_all_source else "unseen"
+
+
+def test_the_fixed_seeds_draw_each_kind_of_project():
+    assert {seed: kind_of(Project.draw(seed)) for seed in SEEDS} == SEEDS
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_acknowledged_result_is_kept_or_the_cluster_says_that_it_may_not_be(tmp_path, seed):
+    run(seed, tmp_path)
