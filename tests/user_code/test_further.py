@@ -71,6 +71,13 @@ def test_a_module_beside_a_library_is_the_users(project, tmp_path, monkeypatch):
     assert [*hashes_of(project.load("bank:Bank", {"bank.py": bank("import fees, lib")}))] == ["fees.py"]
 
 
+def test_of_installed_data_files_only_those_of_the_users_distribution_count(project):
+    records = {"shop-1.dist-info/RECORD": "bank.py,,\nconfig/own,,", "lib-1.dist-info/RECORD": "config/libs,,"}
+    source = bank(top=HERE + "for each in HERE.glob('config/*'): each.read_text()")
+    files = dict.fromkeys(["config/own", "config/libs", "config/loose"], "") | {"bank.py": source}
+    assert [*hashes_of(project.load("bank:Bank", records | files))] == ["config/loose", "config/own"]
+
+
 def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch):
     monkeypatch.delattr(further, "survey")
     assert hashes_of(project.load("bank:Bank", {"bank.py": bank(top="from decimal import Decimal")})) == {}

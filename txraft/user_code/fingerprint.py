@@ -31,7 +31,7 @@ from typing import Any
 
 import attrs
 
-from txraft.user_code.libraries import builds_of, directory_of, has_distribution, locate, release_of, versions_of
+from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
 
 SUBMODULE = "_txraft_submodule"
 """
@@ -234,7 +234,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
     # Python has modules that `sys.stdlib_module_names` lacks, and Debian has libraries without metadata.
     if directory == os.path.dirname(os.__file__) or directory.endswith("/lib-dynload"):
         return False
-    return is_users(spec, root) or not (directory.endswith("/dist-packages") or has_distribution(spec))
+    return is_users(spec, root) or not (directory.endswith("/dist-packages") or owner_of(spec))
 
 
 def with_packages(name: str) -> list[str]:

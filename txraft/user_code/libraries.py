@@ -81,9 +81,10 @@ def release_of(module: ModuleSpec) -> str:
     return " ".join(_name_and_version(info) or ())
 
 
-def has_distribution(module: ModuleSpec) -> bool:
-    """Return whether a distribution has installed a module."""
-    return _distribution_of(module) is not None
+def owner_of(module: ModuleSpec) -> str:
+    """Return the name of the distribution that has installed a module; empty if none has."""
+    info = _distribution_of(module)
+    return _name_in(info) if info else ""
 
 
 def _by_distribution(modules: Iterable[ModuleSpec]) -> dict[pathlib.Path, list[ModuleSpec]]:

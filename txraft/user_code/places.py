@@ -16,7 +16,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from txraft.user_code.fingerprint import Module, has_libraries
-from txraft.user_code.libraries import directory_of, has_distribution
+from txraft.user_code.libraries import directory_of, owner_of
 from txraft.user_code.overlay import is_below
 from txraft.user_code.survey import MAX_BYTES
 
@@ -76,6 +76,7 @@ class Places:
         roots = {each: os.path.realpath(directory_of(each.spec)) for each in modules}
         self.roots = sorted({*roots.values()})
         self._packages = {_package_of(each, root): root for each, root in roots.items() if "/" in each.relative_path}
+        self._tops = [*{each.name.partition(".")[0]: each for each in modules}.values()]
         self._folders = sorted({os.path.dirname(real_path(each)) for each in modules})
         text = b"\n".join(each.data for each in modules).decode(errors="replace")
         self._words = {*re.findall(r"""(?<=["'/*}])[\w.-]+(?=["'/])""", text)}
@@ -120,10 +121,9 @@ class Places:
         if not has_libraries(base) or is_below(path, self._packages):
             return False
         steps = os.path.relpath(path, base).replace(".", "_").split("/")
-        if path == base or os.path.exists(os.path.join(base, steps[0], "__init__.py")):
-            return True
-        spec = ModuleSpec(".".join(steps), None, origin=path)
-        return (len(steps) > 1 or path.endswith(".py")) and has_distribution(spec)
+        if path != base and (owner := owner_of(ModuleSpec(".".join(steps), None, origin=path))):
+            return all(owner_of(each.spec) != owner for each in self._tops)
+        return path == base or os.path.exists(os.path.join(base, steps[0], "__init__.py"))
 
     def visible(self, directory: str, names: Iterable[str]) -> list[str]:
         """Return those names in a directory that may be the user's."""
