@@ -99,8 +99,8 @@ def run(options: argparse.Namespace) -> int:
     if obstacle:
         print(
             f"note: the copy lacks {', '.join(sorted(copy.further.modules.keys() - modules.keys()))}, because with "
-            f"them {obstacle}. So it counts as changed code, and becomes active before the migration. "
-            "Check that it behaves the same."
+            f"them {obstacle}. It uses the new release's modules instead, so leave them unchanged until after the "
+            "switch. The copy may count as changed code; it then becomes active before the migration."
         )
     if not options.keep_migrations and (earlier := lineage_of(machine).migrations):
         print(
