@@ -7,7 +7,7 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered
 from txraft.errors import SnapshotRefused
 from txraft.node.deployments import rules
-from txraft.node.deployments.evidence import OWN
+from txraft.node.deployments.evidence import OWN, RECEIVED
 from txraft.node.outcomes import MAX_MARKS, decode
 from txraft.testing.world import server as simulated
 
@@ -97,6 +97,53 @@ def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():
     world.wait(world.alarms, 10)
 
 
+@pytest.mark.parametrize("check_percent", [0, 5])
+def test_servers_that_have_computed_something_else_all_along_do_not_silence_the_alarm(check_percent):
+    world = shop(check_percent=check_percent)
+    for name in ("s1", "s2"):
+        world.environment[name] = OTHER_RESULT
+        world.deploy(name, priced)
+    world.sell(20)
+    world.run(4)
+    crash(world, ["s3"], environment=OTHER_RESULT)
+    world.wait(world.alarms, 10)
+
+
+def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
+    world = shop(check_percent=5)
+    leader = world.cluster.elect()
+    absent = next(name for name in world.ids if name != leader.raft.server_id)
+    world.kill(absent)
+    world.sell(20)
+    world.run(4)
+    checked = leader.sessions.comparisons.last.current
+    world.sell(1)
+    world.wait(lambda: leader.sessions.comparisons.last.current is not checked)
+    crash(world, world.up(), environment=RAISES)
+    world.environment[absent] = RAISES
+    world.start(absent)
+    world.wait(world.alarms, 10)
+
+
+def test_a_stop_that_is_cut_short_excuses_no_difference():
+    world = shop(1)
+    world.sell(20)
+    world.node("s1")._stopping.note_served()
+    world.sell(0)
+    crash(world, ["s1"], environment=RAISES)
+    world.wait(world.alarms, 5)
+
+
+def test_a_replay_of_many_checks_leaves_a_small_note():
+    world = shop(1, check_percent=5)
+    for _ in range(4):
+        world.sell(1)
+        world.run(2.3)
+    crash(world, ["s1"])
+    world.sell(1)
+    assert len(decode(world.notes["s1"].read(OWN)).marks) <= 3
+
+
 def test_changed_code_refuses_if_other_calls_raise_and_the_evidence_outlives_that():
     world = shop(1)
     world.sell(20)
@@ -167,11 +214,32 @@ def test_standbys_whose_copy_replays_differently_wait_for_the_paused_old_server(
 
 def test_a_standby_keeps_the_old_servers_note_through_its_own_restart():
     world = midway(RAISES)
-    world.sell(20)
-    world.run(0.1)
+    for _ in range(3):
+        world.sell(20)
+        world.run(0.1)
+        assert decode(world.notes["s1"].read(RECEIVED)).index >= world.node("s3")._state.changed_index
     world.kill("s3")
     crash(world, ["s1", "s2"], environment=RAISES)
     world.wait(lambda: "past_unconfirmed" in world.reasons("s1"), 5)
+
+
+def test_a_standby_that_has_missed_the_last_note_does_not_silence_the_alarm():
+    world = midway(RAISES)
+    world.node("s2").evidence.receive = lambda sender, payload: False
+    world.sell(20)
+    world.run(0.1)
+    world.kill("s3")
+    world.wait(world.alarms, 10)
+
+
+def test_an_election_does_not_end_the_hand_over_of_the_last_old_server():
+    world = midway(has_copies=False)
+    world.sell(20)
+    raft = world.node("s3").raft
+    world.cluster.clock.callLater(0, raft.leader().step_down)
+    world.stop("s3")
+    world.wait(lambda: world.all_serve(reordered), 5)
+    assert order_of_receipts(world) == {(0, 1)}
 
 
 def test_other_results_cost_only_a_short_wait(monkeypatch):

@@ -97,7 +97,7 @@ def test_an_initial_member_that_has_missed_the_switch_is_no_new_member():
 @pytest.mark.parametrize(("files", "serves"), [(THREE | {"host": "b"}, True), (FIVE, False)])
 def test_a_file_that_stays_different_stops_counting_unless_it_changes_the_state(monkeypatch, files, serves):
     monkeypatch.setattr(rules, "HOST_FILES_S", 5)
-    world = shop()
+    world = shop(check_percent=0)
     deploy(world, "s2", files)
     world.sell(1)
     assert not world.cluster.run_until(lambda: world.serves("s2"), 3)

@@ -227,6 +227,7 @@ class RaftNode(Service):
         snapshots.receiver.before_receiving = replicas.before_receiving
         replicas.witnesses = deployments.witnesses
         replicas.on_compared = deployments.note
+        replicas.on_other_replay = self.evidence.note_own_mismatch
         replicas.is_rolling = deployments.is_rolling
         self._replays.on_unsure = deployments.warn
         deployments.on_looked = self.rollout.announce

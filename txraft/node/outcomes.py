@@ -51,16 +51,25 @@ def decode(data: bytes) -> Note | None:
 
 
 class Mismatch(NamedTuple):
-    """Entries with other outcomes than the first time. `is_of_exceptions`: not only their results differ."""
+    """
+    Entries whose replay differs from the first time.
+
+    :ivar is_of_exceptions: other calls raise.
+    :ivar parts: these parts of the state have another digest. With neither, only results differ.
+    """
 
     is_of_exceptions: bool
     first_index: int
     last_index: int
+    parts: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         first, last = self.first_index, self.last_index
+        entries = f"entry {last}" if first == last else f"entries {first} to {last}"
+        if self.parts:
+            return f"calls leave another state than before the restart, in {', '.join(self.parts)}, after {entries}"
         what = "other calls raise an exception" if self.is_of_exceptions else "calls have other results"
-        return f"{what} than the first time, in {f'entry {last}' if first == last else f'entries {first} to {last}'}"
+        return f"{what} than the first time, in {entries}"
 
 
 class Outcomes:
@@ -85,14 +94,14 @@ class Outcomes:
 
     def restored(self, origin: int) -> None:
         """Go on from a snapshot. A note with a mark at that snapshot gives this state its earlier marks, too."""
-        self.restart(origin)
+        self.forget(origin)
         self.stops = sorted({index for note in self._notes for index in note.marks if index > origin})
         for note in self._notes:
             if origin in note.marks:
                 offset = _minus(note.marks[origin], self._marks[origin])
                 self._marks |= {index: _minus(sums, offset) for index, sums in note.marks.items() if index < origin}
 
-    def restart(self, index: int) -> None:
+    def forget(self, index: int) -> None:
         """Forget the outcomes up to the entry that was just applied. Other code may have computed them."""
         self._marks = {}
         self.mark(index)

@@ -166,7 +166,7 @@ class State:
     def note_equal(self, index: int) -> None:
         """Note that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
         self._since_equal = Unconfirmed.NONE, 0
-        self.outcomes.restart(index)
+        self.outcomes.forget(index)
         if not self.keeps_writes:
             self._drop_writes()
 

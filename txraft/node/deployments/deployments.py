@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 
 from msgspec import UNSET
@@ -211,7 +212,7 @@ class Deployments:
             further=facts.further,
             builds=facts.builds,
             unproven=self._evidence.unproven,
-            has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s),
+            has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s if self.was_compared else 0.0),
         )
 
     # -- what this server may do
@@ -270,8 +271,7 @@ class Deployments:
         if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
             return
         if step is Step.GO_ON:
-            replay = texts.other_replay(self._replicas.confirmation.parts, self._evidence.mismatch)
-            self.warn(texts.CAUSES.get(facts.unconfirmed, replay))
+            self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
             self._replicas.keep_state(leader.raft)
             return
         if step is Step.ADD_VERSIONS:
@@ -338,7 +338,7 @@ class Deployments:
         self.standings.tell(raft, self.standing(raft, facts))
         leaving = rules.leaving_of(facts)
         if leaving is not Leaving.HAND_OVER:
-            return leaving is Leaving.NOW or now >= self._leaves_at
+            return leaving is Leaving.NOW or (leaving is Leaving.SOON and now >= self._leaves_at)
         if not self._is_handing_over:
             self._log.info("this is the last server with the active code; it lets the others confirm their states")
             self._is_handing_over = True
@@ -391,18 +391,26 @@ class Deployments:
             self._look_at = self._clock.seconds() + CALM_S
 
     def _settle_mismatch(self, facts: Facts) -> None:
-        """After a replay with other outcomes, warn unless the state that has replaced it is known to be right."""
-        found = self._evidence.mismatch
-        if found is not None and (is_right := rules.is_vouched_for(facts, found.last_index)) is not None:
-            if not is_right:
-                self.warn(texts.other_replay((), found))
-            self._evidence.note_mismatch(None)
+        """After a replay that differed, warn unless the state that has replaced it is known to be right."""
+        evidence = self._evidence
+        if evidence.mismatch is None:
+            return
+        is_right = not evidence.is_wrong_state_kept and rules.is_vouched_for(facts, evidence.mismatch.last_index)
+        if is_right:
+            evidence.settle()
+        elif is_right is not None:
+            self.warn(texts.OTHER_REPLAY)
 
     def _note_standby(self, raft: Raft, facts: Facts) -> None:
-        if not facts.has_inactive_code or self._replicas.confirmation.result is Result.DIFFERS:
+        if not rules.differs_only_in_files(facts):
             self._equal_s = 0.0
-        elif facts.is_current and rules.is_served(facts):
+        elif self.differs:
+            self._equal_s = -math.inf
+        elif facts.is_current and rules.is_served(facts) and self._equal_s < rules.HOST_FILES_S:
             self._equal_s += self._server.settings.tick_s
+            if self._equal_s >= rules.HOST_FILES_S:
+                # The last check may be old, so ask for another one.
+                self.was_compared, self._replicas.confirmation = False, Confirmation()
         # A state that is still catching up names an earlier active code, or none.
         has_joined = raft.applied_index >= facts.membership_index
         if facts.active and facts.is_trusted and facts.server_id in facts.membership.members and has_joined:
@@ -423,7 +431,7 @@ class Deployments:
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Say what this server needs. As a confirmed leader, give the others what they need."""
         state, standing = self._state, self.standing(raft, facts)
-        self._evidence.tell(facts.others, self.is_rolling(raft), facts.is_current)
+        self._evidence.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
         self.standings.tell(raft, standing)
         if not rules.takes_snapshot(facts, standing.wants):
             self._wanted_index = 0
@@ -439,8 +447,8 @@ class Deployments:
 
     def warn(self, cause: str) -> None:
         """Say that the past may have changed, until this server is restarted."""
-        self._evidence.note_mismatch(None)
-        self.changed_past = texts.changed_past(cause)
+        self.changed_past = texts.changed_past(cause, self._evidence.mismatch)
+        self._evidence.settle()
         self._log.error("{sentence}", sentence=self.changed_past)
 
 

@@ -66,6 +66,7 @@ class Evidence:
         self.unproven = 0, 0
         self._server, self._state, self._outcomes = server, state, state.outcomes
         self._notices = Notices(server, _KIND)
+        self._wrong_origin: int | None = None
         self._own: Note | None = None
         self._received: Note | None = None
 
@@ -87,10 +88,12 @@ class Evidence:
     def notes(self, raft: Raft) -> tuple[Note, ...]:
         """Return the notes about this server's log: its own, and then another server's if that is newer."""
         log, found = raft.log, list[Note]()
-        for note in self._known():
-            is_of_log = log.base_index <= note.index <= log.last_index and log.term(note.index) == note.term
-            if is_of_log and all(each.index < note.index for each in found):
-                found.append(note)
+        for note in filter(None, (self._own, self._received)):
+            if log.base_index <= note.index <= log.last_index and log.term(note.index) == note.term:
+                # A recovery keeps the log, but gives the cluster a new id.
+                ids = self._server.identity.cluster_id, raft.memberships.at(note.index).cluster_id
+                if note.cluster_id in ids and all(each.index < note.index for each in found):
+                    found.append(note)
         return tuple(found)
 
     def _known(self) -> list[Note]:
@@ -101,9 +104,27 @@ class Evidence:
         """Note that a replay of this server is compared up to this entry."""
         self.unproven = max(self.unproven[0], index), self.unproven[1]
 
-    def note_mismatch(self, found: Mismatch | None) -> None:
-        """Note how a child's replay has differed. None: the last difference is settled."""
-        self.mismatch = found
+    def note_own_mismatch(self, found: Mismatch) -> None:
+        """Note that this server's state comes from a replay that differs."""
+        _log.warn(
+            "in the replay of the log, {found}. A command may read the environment, a file or a clock; see "
+            "docs/deploy.md",
+            found=str(found),
+        )
+        self.mismatch, self._wrong_origin = found, self._state.origin
+
+    def note_child_mismatch(self, found: Mismatch) -> None:
+        """Note that a child's replay differs. Its state is discarded."""
+        self.mismatch = self.mismatch or found
+
+    @property
+    def is_wrong_state_kept(self) -> bool:
+        """Whether the cluster has the state of the replay that differed, and so not the one that clients saw here."""
+        return self._wrong_origin == self._state.origin and self._state.is_equal
+
+    def settle(self) -> None:
+        """Forget the mismatch."""
+        self.mismatch = self._wrong_origin = None
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """Compare or note the outcomes of a run. Call this before its results go out."""
@@ -119,13 +140,10 @@ class Evidence:
         found = self._outcomes.compare()
         # Other code is expected to have other outcomes.
         if found is not None and self._state.is_equal:
-            _log.warn(
-                "in the replay of the log, {found}. A command may read the environment, a file or a clock; see "
-                "docs/deploy.md",
-                found=str(found),
-            )
-            self.mismatch = found
+            self.note_own_mismatch(found)
             self._state.mark_unconfirmed(found.last_index, Unconfirmed.DIGEST)
+        if not self._outcomes.stops:
+            self._prune()
 
     def before_snapshot(self, meta: SnapshotMeta) -> None:
         """Set a mark at which a replay from the coming snapshot can begin."""
@@ -149,18 +167,20 @@ class Evidence:
         if self.is_rolling and state.is_trusted:
             self._notices.send(note)
 
-    def tell(self, peers: Collection[str], is_rolling: bool, is_current: bool) -> None:
+    def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool, is_current: bool) -> None:
         """
         Send the newest note if the others may need it. Call this before the standing is sent.
 
         :param peers: the members that are up.
         :param is_current: see `Facts`.
         """
-        self.is_rolling, raft = is_rolling, self._server.raft
-        if raft is not None and is_current and not self._state.unconfirmed and self.unproven[1] == _NO_END:
+        self.is_rolling = is_rolling
+        if self._state.unconfirmed:
+            self.unproven = self.unproven[0], _NO_END
+        elif is_current and self.unproven[1] == _NO_END:
             self.unproven = self.unproven[0], raft.applied_index
         if is_rolling and not self._server.is_quarantined and (notes := self._known()):
-            self._notices.tell(max(notes, key=lambda each: each.index), [*peers])
+            self._notices.tell(max(notes, key=lambda each: each.index), [raft.term, *peers])
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a note, and return whether it is one."""

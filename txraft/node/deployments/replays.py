@@ -45,7 +45,7 @@ class Concession(Enum):
     """What a child may overlook, since a stricter one has failed. Health then warns, with this cause."""
 
     NONE = ""
-    RESULTS = texts.OTHER_RESULTS
+    RESULTS = texts.OTHER_REPLAY
     LIBRARIES = texts.OTHER_LIBRARIES
     OWN_CODE = texts.MISSING_LIBRARY
     """The kept code needs a library that is gone. This server's code replays instead, and all evidence must agree."""
@@ -229,7 +229,7 @@ class Replays:
             self.problem, self._concession = why, self._next_concession(order, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, order.proven_index
-                self._evidence.note_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
+                self._evidence.note_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
                 self._note_failing_entry(outcome.value.index, order)
 

@@ -62,8 +62,8 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
     :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
     :ivar further: see `Code`, like `builds`.
-    :ivar unproven: after its start, it has applied the entries above the first index and up to the second one, and had
-        no evidence of their outcomes.
+    :ivar unproven: it has caught up with the entries above the first index and up to the second one, but had no
+        evidence of their outcomes.
     :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
     """
 
@@ -269,7 +269,7 @@ def excuse_of(facts: Facts) -> Excuse | None:
         return Excuse.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _may_drop_libraries(facts)):
+    if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
         return Excuse.SAME_SOURCE
     return Excuse.ACCEPTED if may_activate and facts.may_accept else None
 
@@ -281,6 +281,9 @@ def keeps_writes(facts: Facts) -> bool:
 
 
 def _is_unserved(facts: Facts) -> bool:
+    if facts.unconfirmed is Unconfirmed.DIGEST:
+        # The difference was seen at `unconfirmed_index`, but has begun earlier.
+        return False
     if any(each not in facts.others for each in facts.membership.members if each != facts.server_id):
         return False
     # A removed server may have served until its removal.
@@ -296,7 +299,7 @@ def lacks_libraries(facts: Facts) -> bool:
     return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
 
 
-def _may_drop_libraries(facts: Facts) -> bool:
+def _awaits_no_voter(facts: Facts) -> bool:
     return facts.are_all_up or facts.has_waited
 
 
@@ -304,7 +307,7 @@ def may_replay(facts: Facts) -> bool:
     """Return whether a child of this server may yet confirm its state."""
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
-        return _may_drop_libraries(facts) and not has_better
+        return _awaits_no_voter(facts) and not has_better
     return facts.replay is not Replay.NO
 
 
@@ -340,13 +343,12 @@ def is_vouched_for(facts: Facts, index: int) -> bool | None:
     Return whether another server knows that the cluster's state is right at this entry. None: that is still open.
 
     Ask this if a replay of the entry has differed. When all servers crash, only the leader may have noted the last
-    outcomes. The others then confirm its state, although their replay is as wrong as the leader's.
+    outcomes. The others then count as confirmed, although their replay may be as wrong as the leader's.
     """
     ranges = [each.unproven for each in facts.others.values() if each.is_confirmed]
-    if facts.unconfirmed or not facts.knows_voters or (len(facts.membership.members) > 1 and not ranges):
+    if facts.unconfirmed or not facts.knows_voters or not ranges:
         return None
-    # A single server was confirmed by a later digest of its own.
-    return not ranges or any(not first < index <= last for first, last in ranges)
+    return any(not first < index <= last for first, last in ranges)
 
 
 # -- whose code
@@ -398,7 +400,7 @@ def majority(facts: Facts) -> list[str]:
         return []
     # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
     found = _quorum_among(facts.membership, {name: code[:2] for name, code in codes.items()})
-    if found or not _may_drop_libraries(facts):
+    if found or not _awaits_no_voter(facts):
         return found
     # An unattended update may have given each host other libraries.
     return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
@@ -517,6 +519,14 @@ HOST_FILES_S = 600.0
 """A file that still differs after this time is no part of a rollout."""
 
 
+def differs_only_in_files(facts: Facts) -> bool:
+    """Return whether only further files or builds keep this server from having the active code."""
+    active = facts.active
+    if active is None or not facts.has_inactive_code:
+        return False
+    return active.fingerprint == facts.fingerprint and active.libraries in (UNSET, facts.libraries)
+
+
 def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     """
     Return whether the files and builds in which this standby differs should stop counting.
@@ -525,10 +535,7 @@ def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     :param equal_s: for how long it has been on standby without computing another state. A file that changes the state
         must go on counting, or this server would give its clients other results.
     """
-    active = facts.active
-    if active is None or not (facts.has_inactive_code and facts.is_current and is_served(facts)):
-        return False
-    if active.fingerprint != facts.fingerprint or active.libraries not in (UNSET, facts.libraries):
+    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts)):
         return False
     # If another member has the same files, a new member is part of a rollout.
     is_alone = not any(is_alike(facts, each) for each in facts.others.values())
@@ -572,6 +579,8 @@ class Leaving(Enum):
     NOW = auto()
     SOON = auto()
     """After a moment. Another server with the active code may be about to stop, too, and one must hand over."""
+    NOT_YET = auto()
+    """It has to hand over, but an election has come between. The others will let it lead again."""
     HAND_OVER = auto()
     """When another voter has a confirmed state, since this is the last one with the active code."""
 
@@ -580,7 +589,12 @@ def leaving_of(facts: Facts) -> Leaving:
     """Return what a stop of this server has to wait for."""
     if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
         return Leaving.NOW
-    return Leaving.SOON if facts.leader_id != facts.server_id or is_served(facts) else Leaving.HAND_OVER
+    if facts.leader_id == facts.server_id:
+        return Leaving.SOON if is_served(facts) else Leaving.HAND_OVER
+    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
+        facts.membership, [facts.server_id, *facts.staying]
+    )
+    return Leaving.NOT_YET if can_lead and not _has_witness(facts) else Leaving.SOON
 
 
 def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:

@@ -39,10 +39,7 @@ OTHER_LIBRARIES = (
     "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
 )
 OTHER_FILES = "The files that the code reads have changed, and no server could replay the commands with the old ones."
-OTHER_RESULTS = (
-    "The copy of the old code has given other results than the first time. A command may read the environment, a file "
-    "or a clock."
-)
+OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
 MISSING_LIBRARY = (
     "The old code needs a library that isn't installed, so the new code has replayed its commands. Their results were "
     "the same, as far as this server can tell."
@@ -146,7 +143,16 @@ def _standby(found: Found) -> str:
 
 def _confirming(facts: Facts, found: Found) -> str:
     if facts.unconfirmed is Unconfirmed.DIGEST:
-        return f"{_other_state(found.parts)} It gives clients no results until it has another server's state."
+        return (
+            "This server's replay of its log differs from what it had computed before its restart. It gives clients no "
+            "results until it has another server's state."
+        )
+    if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not rules.is_served(facts):
+        return (
+            f"The code has changed{found.changes}, and the copy of the old code gives other results than the first "
+            f"time. To keep them, start {', '.join(_down(facts))} as it was, with the old code and environment. After "
+            f"{rules.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
+        )
     if facts.replay is Replay.RUNNING and not rules.is_served(facts):
         return (
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
@@ -215,22 +221,11 @@ def _refusal(facts: Facts, found: Found) -> str:
     )
 
 
-def _other_state(parts: Sequence[str]) -> str:
-    if not parts:
-        return "This server's replay of its log has given other results than before its restart."
-    return f"This server's replay of its log has given another state than before its restart, in {', '.join(parts)}."
-
-
-def other_replay(parts: Sequence[str], mismatch: Mismatch | None) -> str:
-    """Return a cause for `changed_past`."""
-    found = f"In this server's replay of its log, {mismatch}." if mismatch and not parts else _other_state(parts)
-    return f"{found} A command may read the environment, a file or a clock. No other server had the state."
-
-
-def changed_past(cause: str) -> str:
+def changed_past(cause: str, mismatch: Mismatch | None) -> str:
+    found = f"In a replay of the log, {mismatch}. " if mismatch else ""
     return (
-        f"The past may have changed: acknowledged results may be different now. {cause} Check the data. This warning "
-        f"ends when you restart this server. {_PAGE}"
+        f"The past may have changed: acknowledged results may be different now. {found}{cause} Check the data. This "
+        f"warning ends when you restart this server. {_PAGE}"
     )
 
 

@@ -31,6 +31,7 @@ from txraft.core.raft import Raft
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
+from txraft.node.outcomes import Mismatch
 from txraft.node.reason import Reason
 from txraft.node.replicas.confirmation import (
     NO_DIGEST,
@@ -48,7 +49,7 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.state import State, Unconfirmed
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, encode
+from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, differing_parts, encode
 
 LOOK_S = 0.1
 """The interval at which a server checks whether a report, a check or a rebuild is due."""
@@ -67,10 +68,6 @@ HURRIED_S = 0.5
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
-_OTHER_REPLAY = (
-    "the replay of the log has given another state than before the restart, in {parts}. A command may read the "
-    "environment, a file or a clock; see docs/deploy.md"
-)
 _MAX_PROBLEM_CHARACTERS = 300
 
 
@@ -81,6 +78,7 @@ class Replicas:
     :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
     :ivar witnesses: returns the other members that are up, and have a confirmed state.
     :ivar is_rolling: returns whether a server may need an exact digest to be confirmed.
+    :ivar on_other_replay: called when the replay has given another digest than before the start.
     :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
 
@@ -108,6 +106,9 @@ class Replicas:
         self.confirmation = Confirmation()
         self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
+        self.on_other_replay: Callable[[Mismatch], None] = lambda found: None
+        self._earlier: list[Report] = []
+        """This server's last digest from before its start, if there is one."""
         self.on_compared: Callable[[Raft], None] = lambda raft: None
         self._confirming: Confirmation | None = None
         self._has_checked_at_once = False
@@ -187,7 +188,7 @@ class Replicas:
         """
         self._note_quarantine(raft)
         # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
-        findings = self._table.last if self._state.unconfirmed_index else self._findings
+        findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self._findings
         if findings is not None and (index := findings.current.at.index) >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
@@ -225,9 +226,13 @@ class Replicas:
         self._server.arm_flush()
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
+        earlier = [each for each in self._earlier if each.index == own.index and not (state.unconfirmed or own.problem)]
+        if changed := differing_parts(own, earlier):
+            self.on_other_replay(Mismatch(False, state.origin + 1, own.index, changed))
         if found.result is Result.DIFFERS:
             if not state.unconfirmed:
-                self._log.warn(_OTHER_REPLAY, parts=", ".join(found.parts))
+                # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
+                found = attrs.evolve(found, result=Result.NO_WITNESS)
             state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
             self.on_compared(raft)
         if not state.unconfirmed:
@@ -464,6 +469,7 @@ class Replicas:
         """At the start, plan to compare the replay with this server's last digest in the log."""
         own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
         self._state.unchecked_index = own.index if own is not None else 0
+        self._earlier = [own] if own is not None else []
 
     def keep_state(self, raft: Raft) -> None:
         """Count this server's unconfirmed state as confirmed, and have it compared again."""

@@ -19,7 +19,7 @@ from txraft.core.log import EntryRun
 from txraft.errors import ChildFailed, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode, Replay
+from txraft.node.deployments.kept_code import FailedAtEntry, IKeptCode, OtherExceptions, OtherResults, Replay
 from txraft.node.reason import Reason
 from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.server.kept_source import channel, copies
@@ -206,7 +206,8 @@ class KeptSource(MultiService):
                 why = f"the copy of code {fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
                 failures.append(FailedAtEntry(why, error.raised, error.index))
             except ChildFailed as error:
-                failures.append(ChildFailed(f"the copy of code {fingerprint} can't run: {error}", error.raised))
+                verb = "differs" if error.raised in (OtherExceptions.__name__, OtherResults.__name__) else "can't run"
+                failures.append(ChildFailed(f"the copy of code {fingerprint} {verb}: {error}", error.raised))
             finally:
                 self._close(process)
         raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {fingerprint}")
