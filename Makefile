@@ -1,6 +1,5 @@
 PYTHON ?= python
 MINUTES ?= 20
-SLOWER = tests/admin tests/client tests/rig tests/storage tests/testing
 
 .PHONY: check all soak docs
 
@@ -9,8 +8,7 @@ check:
 	$(PYTHON) -m ruff check
 	$(PYTHON) -m ruff format --check
 	$(PYTHON) -m mypy
-	$(PYTHON) -m pytest -q -m "not process" $(SLOWER:%=--ignore=%)
-	@echo 'Also left out: the tests that start real servers, and $(SLOWER). `pytest` runs them.'
+	$(PYTHON) -m pytest -q
 
 # The gate: everything that a commit must pass, in a new environment.
 all:

@@ -3,27 +3,35 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import pathlib
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import hypothesis
 import pytest
 from twisted.logger import LogEvent, globalLogPublisher
 
+from tests.rig import slow
 from tests.rig.coverage.watch import observe_simulations
 from tests.support.processes import ROOT
 from tests.support.readme import Shell, make_shell
 
-LEFT_OUT = pytest.StashKey[int]()
+LEFT_OUT = pytest.StashKey[dict[str, int]]()
+HINTS = {
+    "slow": "`pytest --slow` runs them, too, and so does `make all`.",
+    "long": "`pytest --long` runs everything; `make all` and `make soak` share them.",
+}
+SLOW = slow.listed()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="also run the tests that are marked `long`")
+    parser.addoption("--slow", action="store_true", help="also run the tests that tests/slow.txt lists")
+    parser.addoption("--long", action="store_true", help="also run those, and the tests that are marked `long`")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -42,38 +50,58 @@ def pytest_configure(config: pytest.Config) -> None:
         hypothesis.settings.load_profile("quick")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collect the tests without the garbage collector, which would take up to a quarter of that time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the marks that follow from others, so that no test stays out of the gate because one was forgotten."""
+    """Add the marks that follow from a list or from other marks, so that none can be forgotten."""
+    if slow.name_of(item) in SLOW:
+        item.add_marker("slow")
     if item.get_closest_marker("soak"):
         item.add_marker("long")
     if item.get_closest_marker("long") and item.nodeid.startswith(("tests/process/", "tests/releases/")):
         item.add_marker("process")
 
 
+def wants_slow(config: pytest.Config) -> bool:
+    """Return whether the slow tests run: on request, and whenever the command makes a selection of its own."""
+    has_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
+    return has_paths or any(config.getoption(name, None) for name in ("slow", "long", "markexpr", "keyword", "lf"))
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the long tests, unless they were asked for: by `--long`, or by a file or test that was named."""
-    named = [config.rootpath / argument.partition("::")[0] for argument in config.args]
-    long = [item for item in items if item.get_closest_marker("long") and item.path not in named]
-    if not long or config.getoption("--long"):
-        return
-    items[:] = [item for item in items if item not in long]
-    config.hook.pytest_deselected(items=long)
-    config.stash[LEFT_OUT] = len(long)
+    """Leave out the slow and the long tests, unless they were asked for. Naming a file asks for all of its tests."""
+    named = {config.rootpath / argument.partition("::")[0] for argument in config.args}
+    counts = config.stash[LEFT_OUT] = {}
+    for mark, is_wanted in (("long", config.getoption("--long")), ("slow", wants_slow(config))):
+        if not is_wanted:
+            left_out = {item: None for item in items if item.get_closest_marker(mark) and item.path not in named}
+            items[:] = [item for item in items if item not in left_out]
+            config.hook.pytest_deselected(items=list(left_out))
+            counts[mark] = len(left_out)
     if hasattr(config, "workeroutput"):
-        config.workeroutput["left out"] = len(long)
+        config.workeroutput["left out"] = counts
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Take the number from one of the processes that pytest-xdist starts. Each of them collects all tests."""
-    node.config.stash[LEFT_OUT] = getattr(node, "workeroutput", {}).get("left out", 0)
+    """Take the numbers from one of the processes that pytest-xdist starts. Each of them collects all tests."""
+    node.config.stash[LEFT_OUT] = getattr(node, "workeroutput", {}).get("left out", {})
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config: pytest.Config) -> None:
-    count = config.stash.get(LEFT_OUT, 0)
-    if count and not hasattr(config, "workerinput"):
-        print(f"{count} long tests were left out. `pytest --long` runs them; `make all` and `make soak` share them.")
+    counts = config.stash.get(LEFT_OUT, {})
+    for mark, hint in HINTS.items():
+        if counts.get(mark) and not hasattr(config, "workerinput"):
+            print(f"{counts[mark]} {mark} tests were left out. {hint}")
 
 
 @pytest.fixture(autouse=True)

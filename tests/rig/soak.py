@@ -78,7 +78,7 @@ def lowest(stage: Stage) -> str:
             python, "-m", "pip", "install", f"{copy}[test]", *lowest_requirements((ROOT / "setup.cfg").read_text())
         )
         # Old versions have warnings of their own.
-        return stage.pytest(python, "-W", "ignore", "-m", "not process")
+        return stage.pytest(python, "-W", "ignore", "--slow", "-m", "not process")
 
 
 def long(stage: Stage) -> str:
