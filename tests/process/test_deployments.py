@@ -27,7 +27,7 @@ from txraft.errors import TxraftError
 
 pytestmark = pytest.mark.process
 
-ADVICE = "Start the old code once, and stop it"
+ADVICE = "Start the old code once, with its old files and environment, and stop it"
 
 
 def wait_until_all_have(servers, expected):

@@ -115,6 +115,7 @@ class Trial:
             for sale in getattr(machine, "sales", ()):
                 assert self.sales.get(sale.number, _fields(sale)) == _fields(sale), f"{name} has changed {sale}"
         assert not any(node.replicas.quarantined() for node in world.cluster.running()), "the replicas differ"
+        assert not world.alarms(), world.alarms()
 
     def outline(self):
         """Return what decides the further course, without the servers' names."""

@@ -1,5 +1,8 @@
 """A note on disk is whole, or is no note."""
 
+from msgspec.msgpack import encode
+
+from txraft.node.outcomes import MAX_MARKS, Note, decode
 from txraft.storage.outcome_file import NAME, OutcomeFile
 
 
@@ -9,6 +12,15 @@ def test_each_slot_has_its_last_note(tmp_path):
         file.write(slot, note)
     assert [OutcomeFile(str(tmp_path)).read(slot) for slot in (0, 1)] == [b"short", b"theirs"]
     file.close()
+
+
+def test_the_largest_note_fits(tmp_path):
+    most = 2**64 - 1
+    note = Note("c" * 300, most, most, {most - each: (most, most) for each in range(MAX_MARKS + 1)})
+    file = OutcomeFile(str(tmp_path))
+    file.write(0, encode(note))
+    file.close()
+    assert decode(file.read(0)) == note
 
 
 def test_a_cut_or_flipped_note_is_missing(tmp_path):

@@ -447,7 +447,9 @@ class Deployments:
 
     def warn(self, cause: str) -> None:
         """Say that the past may have changed, until this server is restarted."""
-        self.changed_past = texts.changed_past(cause, self._evidence.mismatch)
+        active = self._table.code
+        changes = texts.changes(self._state.code, active) if active else ""
+        self.changed_past = texts.changed_past(cause, changes, self._evidence.mismatch)
         self._evidence.settle()
         self._log.error("{sentence}", sentence=self.changed_past)
 

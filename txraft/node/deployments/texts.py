@@ -215,14 +215,16 @@ def _refusal(facts: Facts, found: Found) -> str:
         )
     return (
         f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
-        f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, and stop "
-        "it with Ctrl-C or SIGTERM when it serves. Then start the new code. To keep what the new code computes, "
+        f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its "
+        "old files and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
+        "To keep what the new code computes, "
         f"although that can change acknowledged results, restart with {flag}. {_PAGE}"
     )
 
 
-def changed_past(cause: str, mismatch: Mismatch | None) -> str:
-    found = f"In a replay of the log, {mismatch}. " if mismatch else ""
+def changed_past(cause: str, changes: str, mismatch: Mismatch | None) -> str:
+    found = f"The code has changed{changes}. " if changes else ""
+    found += f"In a replay of the log, {mismatch}. " if mismatch else ""
     return (
         f"The past may have changed: acknowledged results may be different now. {found}{cause} Check the data. This "
         f"warning ends when you restart this server. {_PAGE}"
