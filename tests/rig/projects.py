@@ -8,7 +8,7 @@ A seed decides where modules and data lie, how they are installed, imported and 
 which event brings it. After each event, the promises of docs/deploy.md must hold:
 
 - An unchanged project keeps each acknowledged result, and never gets an alarm.
-- So does a changed one, if its results depend only on what counts as source.
+- So does a changed one, if its results depend only on what counts as source, or if it is deployed without a fault.
 - Any other keeps each result, too, or its verdict says that the past is in doubt.
 
 Each change shows in a result or an exception. A change of only the state, after the last digest, isn't covered by the
@@ -139,6 +139,11 @@ class Project:
         is_own = self.layout != "flat" or PLACES[self.place][0] == "app" or self.reads == "relative path"
         return self.reads == "constant" or (self.reads in OWN_FILES and is_own and not self.reads_in_command)
 
+    def is_deployment(self, change):
+        """Return whether a change must put a server on standby, even if the old code can't be kept."""
+        is_direct = self.reads in ("library", "library, same number") and self.imports not in ("computed", "registry")
+        return "edit" in change or is_direct
+
     def release(self, number, price, edits, web):
         (module, rates), (directory, is_installed) = LAYOUTS[self.layout], PLACES[self.place]
         of_class, of_rates = (pathlib.Path(directory, name.replace(".", "/") + ".py") for name in (module, rates))
@@ -220,6 +225,7 @@ def deploy(project, cluster, rng):
         before = cluster.logged_alarms()
         with cluster.under_load() if must_keep and "load" in project.habits else contextlib.nullcontext():
             getattr(cluster, event)(project.release(number, price, edits, web))
+        must_keep |= event == "rolling_restart" and (project.size == 1 or project.is_deployment(change))
         outcome = cluster.outcome(may_refuse=not must_keep)
         step = f"release {number} ({change}, {event})"
         assert outcome.alarms or not outcome.changes, f"{step} has changed the past silently: {outcome.changes}"

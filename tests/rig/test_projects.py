@@ -10,8 +10,8 @@ SEEDS = {
     5: "unchanged",
     15: "unchanged",
     22: "source",
-    23: "source",
-    7: "unseen",
+    1: "source",
+    18: "unseen",
     32: "unseen",
 }
 

@@ -207,13 +207,16 @@ class Host(Deployed):
         """Return the codes of the reasons of its verdict."""
         if self.process.poll() is not None:
             last_log = self.output.rpartition("--- start")[2]
-            assert self.process.returncode == 1 and re.search("changed|replaced|bytecode", last_log), "a server died"
+            assert self.process.returncode == 1 and re.search("has changed|stale bytecode", last_log), "a server died"
             return {"refused"}
         verdict = self.view().get("verdict")
         return {problem["code"] for problem in verdict["problems"]} if verdict else {"no answer"}
 
     def is_ready(self):
         return self.get("/readyz")[0] == 200
+
+    def leads(self):
+        return self.view().get("leader_id") == self.server_id
 
     def serves(self):
         rows = self.view().get("servers", ())
@@ -325,6 +328,9 @@ class Cluster:
         last.stop()
         last.start(release)
 
+    def make_leader(self, host):
+        self._wait(lambda: host.leads() or host.raftctl("transfer", host.server_id).returncode == 0, "the transfer")
+
     def _all_but_the_last(self, release):
         for host in self.hosts[:-1]:
             host.stop()
@@ -363,7 +369,7 @@ class Cluster:
 
     def check(self):
         """Let the running servers record digests. Return whether that has a result."""
-        answers = (host.post("/v1/check") for host in self.hosts if host.view().get("leader_id") == host.server_id)
+        answers = (host.post("/v1/check") for host in self.hosts if host.leads())
         return next(answers, {}).get("comparison", {}).get("result") in ("equal", "differs")
 
     def _changes(self, host):
