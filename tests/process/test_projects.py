@@ -196,7 +196,23 @@ def test_stale_bytecode_does_not_pass_for_the_source(running, is_edited_again):
     assert cluster.order() == {"60"}
 
 
-# Libraries and Python
+# The environment, libraries and Python
+
+
+@pytest.mark.parametrize("price", ["5", pytest.param("0", marks=SOAK)], ids=["other results", "exceptions"])
+def test_the_state_of_servers_with_another_environment_does_not_pass_for_the_past(running, price):
+    files = {"app/shop.py": shop('price = int(os.environ["PRICE"])')}
+    cluster = running(Release(files, environment={"PRICE": "3"}), 3)
+    last = cluster.hosts[-1]
+
+    def order_at_the_old_server():
+        cluster.make_leader(last)
+        cluster.order()
+
+    cluster.traffic = order_at_the_old_server
+    cluster.midway(Release(files, environment={"PRICE": price}))
+    outcome = cluster.outcome()
+    assert outcome.alarms or not outcome.changes
 
 
 @pytest.mark.parametrize("event", ["crash", pytest.param("rolling_restart", marks=SOAK)])
