@@ -97,14 +97,16 @@ def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():
     world.wait(world.alarms, 10)
 
 
-@pytest.mark.parametrize("check_percent", [0, 5])
-def test_servers_that_have_computed_something_else_all_along_do_not_silence_the_alarm(check_percent):
-    world = shop(check_percent=check_percent)
+@pytest.mark.parametrize(("earlier", "wait_s"), [(0, 0.2), (0, 4), (1, 0.2), (1, 4)])
+def test_servers_that_have_computed_something_else_all_along_do_not_silence_the_alarm(earlier, wait_s):
+    world = shop(check_percent=5)
+    world.sell(earlier)
+    world.run(3)
     for name in ("s1", "s2"):
         world.environment[name] = OTHER_RESULT
         world.deploy(name, priced)
     world.sell(20)
-    world.run(4)
+    world.run(wait_s)
     crash(world, ["s3"], environment=OTHER_RESULT)
     world.wait(world.alarms, 10)
 

@@ -5,13 +5,15 @@ A digest proves a replay only up to the last check. For the calls after it, a ty
 which calls raised which class, and of the results (`MachineExtras.outcomes`). A *mark* is a reading of the sums after
 an entry. Each process counts from zero, so only the difference of two marks can be compared.
 
-A server sets a mark at each check, activation and snapshot. Its `Note` has the marks since its last digest. A replay
-pauses at each of them. For example, with marks after the entries 40 and 57, the sums must grow by the same amounts in
-the entries 41 to 57.
+A server sets a mark at each check, activation and snapshot. Its `Note` has the marks since the last digest that it
+shared with a majority. A replay pauses at each of them. For example, with marks after the entries 40 and 57, the sums
+must grow by the same amounts in the entries 41 to 57.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -21,6 +23,9 @@ Sums = tuple[int, int]
 
 MAX_MARKS = 16
 """Without digests, a note would grow with each snapshot."""
+
+RECENT_RUNS = 8192
+"""A server remembers its sums after this many runs, to compare them with the note of a server that has crashed."""
 
 _MASK = 2**64 - 1
 
@@ -85,6 +90,7 @@ class Outcomes:
         self._read = read
         self._notes: Sequence[Note] = ()
         self._marks: dict[int, Sums] = {}
+        self._recent: deque[tuple[int, Sums]] = deque(maxlen=RECENT_RUNS)
         self.mark(0)
 
     def expect(self, notes: Sequence[Note]) -> None:
@@ -104,12 +110,14 @@ class Outcomes:
     def forget(self, index: int) -> None:
         """Forget the outcomes up to the entry that was just applied. Other code may have computed them."""
         self._marks = {}
+        self._recent.clear()
         self.mark(index)
 
     def mark(self, index: int) -> None:
         """Set a mark after the entry that was just applied."""
         if (sums := self._read()) is not None:
             self._marks[index] = sums[0] & _MASK, sums[1] & _MASK
+            self._recent.append((index, sums))
 
     def compare(self) -> Mismatch | None:
         """Return how the outcomes differ, if they do. Call this when the first of `stops` was just applied."""
@@ -123,12 +131,28 @@ class Outcomes:
 
     def note(self, cluster_id: str, term: int, index: int) -> Note:
         """Return the note for the entry that was just applied. It replaces the expected ones."""
-        raised, results = self._read() or (0, 0)
+        raised, results = sums = self._read() or (0, 0)
+        self._recent.append((index, sums))
         self._notes = ()
         return Note(cluster_id, term, index, {**self._marks, index: (raised & _MASK, results & _MASK)})
 
+    def agrees_with(self, note: Note) -> bool:
+        """Return whether the entries of another server's note are known to have had the same outcomes here."""
+        begin, end = min(note.marks, default=0), max(note.marks, default=0)
+        before, after = self._sums_after(begin), self._sums_after(end)
+        if not (note.marks and before and after):
+            return False
+        return _minus(after, before) == _minus(note.marks[end], note.marks[begin])
+
+    def _sums_after(self, index: int) -> Sums | None:
+        recent = self._recent
+        if (at := bisect_left(recent, (index,))) == len(recent):
+            return None
+        found, sums = recent[at]
+        return sums if found == index or (at > 0 and recent[at - 1][1] == sums) else None
+
     def prune(self, digest_index: int) -> None:
-        """Drop the marks before a check whose digest is committed, and those beyond `MAX_MARKS`."""
+        """Drop the marks before a check at which a majority had this state, and those beyond `MAX_MARKS`."""
         kept = sorted(index for index in self._marks if index >= digest_index)
         # The first one stays, since the other servers have it, too.
         self._marks = {index: self._marks[index] for index in kept[:1] + kept[1 - MAX_MARKS :]}

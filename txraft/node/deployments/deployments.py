@@ -212,6 +212,7 @@ class Deployments:
             further=facts.further,
             builds=facts.builds,
             unproven=self._evidence.unproven,
+            agrees=self._evidence.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s if self.was_compared else 0.0),
         )
 
@@ -395,7 +396,10 @@ class Deployments:
         evidence = self._evidence
         if evidence.mismatch is None:
             return
-        is_right = not evidence.is_wrong_state_kept and rules.is_vouched_for(facts, evidence.mismatch.last_index)
+        noted_index = evidence.lost_note.index if evidence.lost_note is not None else 0
+        is_right = not evidence.is_wrong_state_kept and rules.is_vouched_for(
+            facts, evidence.mismatch.last_index, noted_index
+        )
         if is_right:
             evidence.settle()
         elif is_right is not None:

@@ -55,6 +55,7 @@ class Evidence:
     :ivar is_enabled: whether to call `applied`.
     :ivar is_rolling: whether this server or another one doesn't serve, as in a rollout.
     :ivar mismatch: how this server's last replay differed; None if it didn't, or if that is settled.
+    :ivar lost_note: this server's note from before that replay, if it has outcomes that no common digest covers.
     :ivar unproven: see `Standing`.
     """
 
@@ -63,10 +64,12 @@ class Evidence:
         self.is_enabled = state.outcomes.is_kept and state.code is not None
         self.is_rolling = False
         self.mismatch: Mismatch | None = None
+        self.lost_note: Note | None = None
         self.unproven = 0, 0
         self._server, self._state, self._outcomes = server, state, state.outcomes
         self._notices = Notices(server, _KIND)
         self._wrong_origin: int | None = None
+        self._agrees: dict[str, int] = {}
         self._own: Note | None = None
         self._received: Note | None = None
 
@@ -112,6 +115,8 @@ class Evidence:
             found=str(found),
         )
         self.mismatch, self._wrong_origin = found, self._state.origin
+        if self._own is not None and len({*self._own.marks.values()}) > 1:
+            self.lost_note = self._own
 
     def note_child_mismatch(self, found: Mismatch) -> None:
         """Note that a child's replay differs. Its state is discarded."""
@@ -124,7 +129,7 @@ class Evidence:
 
     def settle(self) -> None:
         """Forget the mismatch."""
-        self.mismatch = self._wrong_origin = None
+        self.mismatch = self.lost_note = self._wrong_origin = None
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """Compare or note the outcomes of a run. Call this before its results go out."""
@@ -154,8 +159,8 @@ class Evidence:
 
     def _prune(self) -> None:
         findings = self._state.sessions.comparisons.last
-        own = findings.current.reports.get(self._server.identity.server_id) if findings is not None else None
-        self._outcomes.prune(own.index if own is not None and not own.problem else 0)
+        agreed = findings.agreed.get(self._server.identity.server_id) if findings is not None else None
+        self._outcomes.prune(agreed.index if agreed is not None else 0)
 
     def _write(self, term: int, index: int) -> None:
         state = self._state
@@ -179,8 +184,17 @@ class Evidence:
             self.unproven = self.unproven[0], _NO_END
         elif is_current and self.unproven[1] == _NO_END:
             self.unproven = self.unproven[0], raft.applied_index
-        if is_rolling and not self._server.is_quarantined and (notes := self._known()):
+        if self.lost_note is not None:
+            self._notices.tell(self.lost_note, [self.lost_note.index, *peers])
+        elif is_rolling and not self._server.is_quarantined and (notes := self._known()):
             self._notices.tell(max(notes, key=lambda each: each.index), [raft.term, *peers])
+
+    def agreeing(self, asking: Collection[str]) -> dict[str, int]:
+        """Return `Standing.agrees`. It is renewed only for these servers, so that it doesn't change with each call."""
+        for sender, note in self._notices.fresh().items() if asking and not self._state.unconfirmed else ():
+            if sender in asking and self._outcomes.agrees_with(note):
+                self._agrees = self._agrees | {sender: note.index}
+        return self._agrees
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a note, and return whether it is one."""

@@ -64,6 +64,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     :ivar further: see `Code`, like `builds`.
     :ivar unproven: it has caught up with the entries above the first index and up to the second one, but had no
         evidence of their outcomes.
+    :ivar agrees: by server id, the index of that server's note, if it has computed the same outcomes.
     :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
     """
 
@@ -82,6 +83,7 @@ class Standing(Struct, frozen=True, omit_defaults=True):
     further: dict[str, str] = {}
     builds: dict[str, str] = {}
     unproven: tuple[int, int] = (0, 0)
+    agrees: dict[str, int] = {}
     has_host_files: bool = False
 
 
@@ -338,16 +340,20 @@ def settles_for_equal(facts: Facts) -> bool:
     return not has_child and facts.membership.is_voter(facts.server_id)
 
 
-def is_vouched_for(facts: Facts, index: int) -> bool | None:
+def is_vouched_for(facts: Facts, index: int, noted_index: int) -> bool | None:
     """
     Return whether another server knows that the cluster's state is right at this entry. None: that is still open.
 
     Ask this if a replay of the entry has differed. When all servers crash, only the leader may have noted the last
     outcomes. The others then count as confirmed, although their replay may be as wrong as the leader's.
+
+    :param noted_index: that of a note with which the other server must agree, or 0. If the others have had another
+        environment all along, they never had the results that this server gave its clients.
     """
-    ranges = [each.unproven for each in facts.others.values() if each.is_confirmed]
-    if facts.unconfirmed or not facts.knows_voters or not ranges:
+    witnesses = [each for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or not witnesses:
         return None
+    ranges = [each.unproven for each in witnesses if noted_index in (0, each.agrees.get(facts.server_id))]
     return any(not first < index <= last for first, last in ranges)
 
 
